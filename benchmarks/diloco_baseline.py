@@ -152,7 +152,7 @@ def join(run: Manifest, home: Home, host: str, number: int, peers: int, bootstra
     optimizer = AllReduceOptimizer(replica, averager)
     print_event("start")
     replica.clock.begin_round()
-    while not replica.clock.run_is_over:
+    while not replica.clock.has_run_ended:
         trainer.step(cast(Optimizer, optimizer))
         if not replica.clock.steps:
             checkpoint.save(home.path, replica.capture(), run.run_id)

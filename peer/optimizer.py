@@ -173,7 +173,7 @@ class Optimizer(torch.optim.Optimizer):
         self._has_late_schedule = state.tokens > 0  # until the script shows that its schedule does not start over
         self._first_lrs: list[float] | None = None
         self.poll()
-        if swarm.is_run_over:
+        if swarm.has_run_ended:
             logger.info("the run is complete, so this peer takes no steps; to start a new run, use a new home")
 
     @profiled("step")
@@ -231,7 +231,7 @@ class Optimizer(torch.optim.Optimizer):
         self._log_round(stats)
         is_save_due = checkpoints.is_due
         is_measured = False
-        if (validator.is_due or (is_save_due and checkpoints.has_skipped_best)) and not replica.clock.run_is_over:
+        if (validator.is_due or (is_save_due and checkpoints.has_skipped_best)) and not replica.clock.has_run_ended:
             is_measured = validator.validate(stats.loss, lambda: self._node.is_leaving)
         if is_save_due and replica.weights_status == "trained":
             checkpoints.save_in_background(replica.capture(), is_measured)

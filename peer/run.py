@@ -179,7 +179,7 @@ class Run:
 
     # ------------------------------------------------------------------ progress
 
-    def is_over(self, amendment: Amendment, round: int, tokens: int) -> bool:
+    def has_ended(self, amendment: Amendment, round: int, tokens: int) -> bool:
         """Return whether the run is finished at the given round and token count."""
         return round >= amendment.last_round(self.rounds) or tokens >= (amendment.budget(self.tokens) or math.inf)
 

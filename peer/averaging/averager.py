@@ -637,7 +637,7 @@ class Averager:
         """
         status = self._replica.status
         exchange_s = (status.round_s or FIRST_ROUND_S) / max(1, self._run.exchange.per_round)
-        if status.is_run_over or (status.is_done and all(each.summary.is_done for each in self._members.live)):
+        if status.has_run_ended or (status.is_done and all(each.summary.is_done for each in self._members.live)):
             exchange_s = min(exchange_s, FINAL_EXCHANGE_S)
         cpu_s = self._cpu_s if self._replica.device.type == "cpu" and not status.is_done else 0.0
         return 2 * max(exchange_s, cpu_s / CPU_SHARE, MIN_EXCHANGE_S)

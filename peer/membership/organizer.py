@@ -280,7 +280,7 @@ def with_finish(draft: Amendment, run: Run, present: int, rounds: int, tokens: i
         raise ConfigError("the current round is unknown; pass a node's address with --bootstrap, or use --rounds")
     if present >= last or end > (draft.rounds or run.rounds):
         raise ConfigError(f"the run is at round {present} and ends at round {last}; extend it with --rounds {end}")
-    if run.is_over(draft, present, tokens):
+    if run.has_ended(draft, present, tokens):
         raise ConfigError("the run has exhausted its token budget; extend it with --tokens")
     return replace(draft, decay=Decay(present, end, run.lr_factor(draft, present, tokens)))
 

@@ -172,7 +172,7 @@ class Replica:
             step_s=clock.step_s,
             round_s=clock.round_s,
             is_stalled=clock.is_stalled,
-            is_run_over=clock.run_is_over,
+            has_run_ended=clock.has_run_ended,
             has_loop_ended=clock.has_loop_ended,
             is_final=self._is_final,
         )

@@ -160,7 +160,7 @@ class RoundClock:
     @property
     def recent_work_per_s(self) -> float:
         """Work done in the previous and the current round divided by their duration, in `Run.unit` per second."""
-        current_s = 0.0 if self.run_is_over else self.elapsed_s
+        current_s = 0.0 if self.has_run_ended else self.elapsed_s
         return (self._last_round_work + self.work) / max(self._last_round_s + current_s, 1e-6)
 
     @property
@@ -196,7 +196,7 @@ class RoundClock:
     def fraction(self) -> float:
         """Fraction of the current round that has been completed (or of the final averaging, if the run is over)."""
         run, spent = self._run, 0.0
-        if self.run_is_over:
+        if self.has_run_ended:
             return min(1.0, self.elapsed_s / min(self.round_s, run.round_seconds or math.inf)) if self.round_s else 1.0
         if budget := self.budget:
             share = min(budget / min(MIN_ROUNDS, self.amendment.rounds or run.rounds), budget - self._began_tokens)
@@ -208,17 +208,17 @@ class RoundClock:
     @property
     def round_is_over(self) -> bool:
         """Whether the current round has ended. Every round has at least one inner step."""
-        return self.steps > 0 and self.fraction >= 1.0 - 1e-9 and not self.run_is_over
+        return self.steps > 0 and self.fraction >= 1.0 - 1e-9 and not self.has_run_ended
 
     @property
-    def run_is_over(self) -> bool:
+    def has_run_ended(self) -> bool:
         """Whether the run has ended. A token budget ends it only once the round that has exhausted it is complete."""
-        return self._run.is_over(self.amendment, self.round, self._began_tokens)
+        return self._run.has_ended(self.amendment, self.round, self._began_tokens)
 
     @property
     def is_done(self) -> bool:
         """Whether this peer takes no more steps, because the run or its training loop has ended."""
-        return self.run_is_over or self.has_loop_ended
+        return self.has_run_ended or self.has_loop_ended
 
     @property
     def is_speed_known(self) -> bool:
@@ -233,7 +233,7 @@ class RoundClock:
     @property
     def completed(self) -> float:
         """The completed fraction of the run, by rounds or by work, whichever is higher."""
-        if self.run_is_over:
+        if self.has_run_ended:
             return 1.0
         by_work = self._state.tokens / self.budget if self.budget else 0.0
         return min(1.0, max(by_work, (self.round + self.fraction) / self.rounds))

@@ -14,7 +14,7 @@ class ReplicaStatus(NamedTuple):
     Attributes:
         weights: Whether the weights are newly initialized, trained or missing (see `StateSummary.weights`).
         revision: Number of times the state has been replaced.
-        is_run_over: Whether the replica has completed the run.
+        has_run_ended: Whether the replica has completed the run.
         has_loop_ended: Whether the training loop has announced that it takes no more steps.
         is_final: Whether the final averaging is over, so that the weights no longer change.
     """
@@ -32,14 +32,14 @@ class ReplicaStatus(NamedTuple):
     step_s: float
     round_s: float
     is_stalled: bool
-    is_run_over: bool
+    has_run_ended: bool
     has_loop_ended: bool
     is_final: bool
 
     @property
     def is_done(self) -> bool:
         """Whether the replica takes no more steps, because the run or its training loop has ended."""
-        return self.is_run_over or self.has_loop_ended
+        return self.has_run_ended or self.has_loop_ended
 
     def can_train(self, last_round: int) -> bool:
         """Return whether there are steps to take before `last_round` is complete, and weights to take them with."""

@@ -142,7 +142,7 @@ class StateFetcher:
     def _choose_layout(self, first: Member) -> BlockLayout:
         own = self._replica.state
         # No training follows that would remove the rounding errors from a finished model.
-        is_over = first.summary.is_final or self._run.is_over(
+        is_over = first.summary.is_final or self._run.has_ended(
             self._members.amendment, first.round, first.summary.tokens
         )
         has_frozen = bool(own.fixed) and first.summary.init_hash == own.init_hash[:16]

@@ -103,7 +103,7 @@ class StateServer:
         snapshot = None
         sent_bytes = 0
         try:
-            if request.exact and not self._has_ended:
+            if request.exact and not self._is_done:
                 snapshot = await self._open_snapshot(request.snapshot_id)
             async for block_bytes in self._send_state(stream, request, snapshot):
                 sent_bytes += block_bytes
@@ -117,10 +117,10 @@ class StateServer:
                 snapshot.last_read_s = runtime.monotonic()
 
     @property
-    def _has_ended(self) -> bool:
+    def _is_done(self) -> bool:
         """Whether this peer's summary may tell a reader that the run has ended."""
         status = self._replica.status
-        return status.is_done or self._run.is_over(self._members.amendment, status.round, status.tokens)
+        return status.is_done or self._run.has_ended(self._members.amendment, status.round, status.tokens)
 
     async def serve_summary(self, stream: Stream) -> None:
         """Send the current summary of the state.

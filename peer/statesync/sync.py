@@ -218,10 +218,10 @@ class StateSync:
     def has_missed_end(self) -> bool:
         """Whether most other peers have completed the run, but this peer has not."""
         live = self._members.live
-        return 2 * sum(map(self._is_at_end, live)) > len(live) and not self._replica.status.is_run_over
+        return 2 * sum(map(self._is_at_end, live)) > len(live) and not self._replica.status.has_run_ended
 
     def _is_at_end(self, member: Member) -> bool:
-        return self._run.is_over(self._members.amendment, member.round, member.summary.tokens)
+        return self._run.has_ended(self._members.amendment, member.round, member.summary.tokens)
 
     async def download_initial_weights(self) -> None:
         """Download a state from another peer because the initial weights are not available locally.

@@ -73,7 +73,7 @@ class Ending:
             return self._quorum.judge(self._replica.summary, status.origin)
         if status.is_done:
             detail = "this peer left before the final averaging was complete, so its model may differ from that of the "
-            outcome = Outcome.UNCONFIRMED if status.is_run_over else Outcome.UNFINISHED
+            outcome = Outcome.UNCONFIRMED if status.has_run_ended else Outcome.UNFINISHED
             return Verdict(outcome, f"{detail}others; to complete it, run the same command again")
         return Verdict(Outcome.UNFINISHED, "this peer left before the end of the run")
 
@@ -101,7 +101,7 @@ class Ending:
     async def recognize_final_model(self) -> None:
         """Make the weights final if they are those of a finished run that the quorum has already confirmed."""
         replica = self._replica
-        if replica.status.is_run_over and replica.status.weights == "trained" and not self._awaits_rollback:
+        if replica.status.has_run_ended and replica.status.weights == "trained" and not self._awaits_rollback:
             await replica.queue.run(lambda _: replica.measure_fingerprint())
             if replica.summary.fingerprint and self._quorum.judge(replica.summary, replica.status.origin).is_one_model:
                 await replica.queue.run(lambda _: replica.finalize())
@@ -193,13 +193,13 @@ class Ending:
     async def _follow_round(self, round: int) -> None:
         """Keep the round of a peer whose loop has ended close to that of the others, so that exchanges continue."""
         replica = self._replica
-        if not replica.status.is_run_over:
+        if not replica.status.has_run_ended:
             await replica.queue.run(lambda _: replica.follow_round(round))
             status = replica.status
             logger.info("round %d of %d: waiting for the other peers to finish", status.round, status.expected_rounds)
 
     def _announce(self) -> None:
-        if self._replica.status.is_run_over:
+        if self._replica.status.has_run_ended:
             logger.info("all rounds are done; running the final averaging")
         else:
             logger.info(
@@ -249,7 +249,7 @@ class Ending:
         if self._members.check_access(peer_id) is not None:
             return True
         status = self._replica.status
-        is_comparable = not status.is_run_over or self._replica.limits.are_near(status.round, summary.round)
-        is_over = self._replica.run.is_over(amendment, summary.round, summary.tokens)
+        is_comparable = not status.has_run_ended or self._replica.limits.are_near(status.round, summary.round)
+        is_over = self._replica.run.has_ended(amendment, summary.round, summary.tokens)
         is_last = is_over or (status.is_done and is_comparable)
         return summary.is_final and (summary.generation < amendment.generation or not is_last)

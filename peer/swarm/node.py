@@ -274,7 +274,7 @@ class Node:
     async def _leave(self) -> None:
         summary = self._parts.replica.summary
         # A peer keeps its vote if it only pauses, or has trained until the end and is told to complete the averaging.
-        is_done = summary.is_final or not (self._gate.closed.is_set() or self._parts.replica.status.is_run_over)
+        is_done = summary.is_final or not (self._gate.closed.is_set() or self._parts.replica.status.has_run_ended)
         await asyncio.gather(self._save(), self.members.withdraw(replace(summary, is_done=is_done)))
 
     async def _resume(self) -> None:

@@ -143,10 +143,10 @@ class Swarm:
         return self.node.members.peer_id
 
     @property
-    def is_run_over(self) -> bool:
+    def has_run_ended(self) -> bool:
         """Whether this peer has completed the run. It is False until the optimizer has been created."""
         components = self.node.components
-        return components is not None and components.replica.status.is_run_over
+        return components is not None and components.replica.status.has_run_ended
 
     @property
     def is_one_model(self) -> bool:

@@ -62,7 +62,7 @@ def outdated_snapshot() -> Iterator[None]:
     The snapshot of a tiny model is reused for several minutes here, as that of a model with 125M parameters is.
     """
     with (
-        patch.object(server.StateServer, "_has_ended", property(lambda self: self._replica.status.is_final)),
+        patch.object(server.StateServer, "_is_done", property(lambda self: self._replica.status.is_final)),
         patch.object(server, "SNAPSHOT_BYTES_PER_S", 1),
     ):
         yield

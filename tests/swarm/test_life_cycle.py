@@ -112,14 +112,14 @@ async def test_a_peer_leaves_by_itself_after_the_last_round(tmp_path: Path) -> N
     script = LoneScript(tmp_path)
     await script.check_end("finished", "one-model", ALL_STEPS)
     assert script.phases == "starting training finishing leaving"
-    assert await script.result and script.swarm.is_run_over
+    assert await script.result and script.swarm.has_run_ended
 
 
 async def test_a_peer_leaves_after_the_rounds_that_it_was_asked_to_train(tmp_path: Path) -> None:
     script = LoneScript(tmp_path, rounds=1)
     await script.check_end("finished", "unfinished", 3)
     assert script.phases == "starting training leaving"
-    assert not await script.result and not script.swarm.is_run_over
+    assert not await script.result and not script.swarm.has_run_ended
 
 
 @pytest.mark.parametrize("organize", [False, True])
@@ -128,7 +128,7 @@ async def test_a_finished_run_is_reopened_with_its_model_and_its_verdict(tmp_pat
     await first.result
     second = LoneScript(tmp_path, organize=organize)
     await second.check_end("finished", "one-model", ALL_STEPS)
-    assert second.phases == "starting" and second.swarm.is_run_over
+    assert second.phases == "starting" and second.swarm.has_run_ended
     assert_close(second.model.state_dict(), first.model.state_dict())
 
 

@@ -90,7 +90,7 @@ def test_the_budget_is_spent_and_the_decay_complete_at_any_speed(step_s: float, 
     replica, rates = ManualReplica(run, {"w": torch.zeros(1)}), []
     clock = replica.clock
     clock.others_per_s = (peers - 1) * 128 / step_s
-    while not clock.run_is_over:
+    while not clock.has_run_ended:
         replica.now_s += step_s
         replica.step(work=128)
         if clock.round_is_over:
@@ -111,7 +111,7 @@ def test_every_step_trains_even_the_first_and_the_last(limit: str, steps: float)
         run = replace(run, inner_steps=math.ceil(steps), round_seconds=None)
     replica, rates = ManualReplica(run, {"w": torch.zeros(1)}), []
     replica.optimizer.register_step_pre_hook(lambda it, *_: rates.append(it.param_groups[0]["lr"] / it.defaults["lr"]))
-    while not replica.clock.run_is_over:
+    while not replica.clock.has_run_ended:
         replica.now_s += 10.0
         replica.step(work=128)
         if replica.clock.round_is_over:
@@ -131,7 +131,7 @@ def test_a_claim_above_max_speed_spends_no_more_of_the_budget_than_an_honest_pee
     run = tiny_run(inner_steps=None, round_seconds=20.0).with_length(400 * 128, None, None)
     replica = ManualReplica(replace(run, exchange=replace(run.exchange, max_speed=128)), {"w": torch.zeros(1)})
     liar = Member(run.run_id, "liar", ("address",), 0, 0, math.inf, Claims(tokens_per_s=claimed))
-    while not replica.clock.run_is_over:
+    while not replica.clock.has_run_ended:
         replica.now_s += 1.0
         replica.step(work=128)
         replica.observe_swarm([liar], 1)
@@ -153,13 +153,13 @@ def test_a_short_duration_keeps_a_warm_up() -> None:
 
 def test_a_run_with_a_budget_can_be_extended_and_finished_early() -> None:
     run = tiny_run(rounds=100, schedule=ScheduleConfig("wsd", 1, 20, 0)).with_length(10**6, None, None)
-    assert run.is_over(Amendment(), 50, 10**6)
+    assert run.has_ended(Amendment(), 50, 10**6)
     for longer in (with_tokens(Amendment(), 10**6, 2 * 10**6), with_rounds(Amendment(), run, 50, 100)):
-        assert [run.is_over(longer, at, at * 20_000) for at in (99, 100)] == [False, True]
+        assert [run.has_ended(longer, at, at * 20_000) for at in (99, 100)] == [False, True]
         assert [run.lr_factor(longer, at, at * 20_000) for at in (50, 90, 100)] == pytest.approx([1, 0.5, 0])
     early = with_finish(Amendment(), run, 10, 4, 200_000)
     assert [run.lr_factor(early, at, at * 20_000) for at in (9, 10, 12, 14)] == pytest.approx([1, 1, 0.5, 0])
-    assert run.is_over(early, 14, 0)
+    assert run.has_ended(early, 14, 0)
 
 
 @pytest.mark.virtual
