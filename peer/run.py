@@ -70,8 +70,8 @@ class ExchangeConfig:
         equal_weights: Whether to weight all peers equally when averaging, instead of favoring fast ones. Enable this
             option if slow peers have data that fast peers do not have.
         max_speed: Cap on each peer's self-reported speed (work per second), which determines its averaging weight and
-            its share of a token budget. If strangers can join, set this cap to the speed of the fastest device that you
-            expect, in order to limit the effect of false reports.
+            its share of a token budget. Set it to the speed of the fastest device that you expect. By default, a peer
+            counts as at most twelve times as fast as most of the others.
         non_iid: Whether each peer trains on different data, in which case even a delta from an honest partner may
             increase a peer's loss. Deltas are still clipped, but partners are not scored by their effect on the loss.
     """
@@ -82,10 +82,6 @@ class ExchangeConfig:
     equal_weights: bool = False
     max_speed: Annotated[float, Field(ge=1e-6, le=1e15)] | None = None
     non_iid: bool = False
-
-    def speed(self, claimed: float | None) -> float | None:
-        """Return a self-reported speed, capped at `max_speed`."""
-        return claimed and min(claimed, self.max_speed or math.inf)
 
     def work_weight(self, work_per_s: float) -> float:
         """Return the averaging weight of a peer with the given speed. `peer.optim.outer` explains the square root."""

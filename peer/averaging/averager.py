@@ -48,7 +48,7 @@ from peer.core.liveness import is_fresh
 from peer.core.member import Claims, Member
 from peer.core.state import shapes_of
 from peer.core.summary import StateSummary, check_partner
-from peer.core.token_count import MIN_VOTERS, partner_pull, speed_cap
+from peer.core.token_count import partner_pull, plausible_speeds
 from peer.core.version import PROTOCOL
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import MemberList
@@ -123,6 +123,9 @@ The timeout is `IDLE_TIMEOUT_S` + `ROUND_TRIPS` × RTT + 2 × the compute time a
 MIN_WAIT_S = 0.02
 RETRY_S = 0.25
 """Time after which a due offer is attempted again if no partner or no slice was available."""
+
+REPORTED_EXCESS = 2.0
+"""A peer is reported if it claims a speed that is this many times as high as the one that counts."""
 
 OBSERVE_S = 1.0
 """Interval at which the replica is told about the swarm."""
@@ -762,11 +765,18 @@ class Averager:
             replica.queue.send("mixing", partial(replica.observe_mixing, sweep_s, self._stats.divergence.median))
 
     def _check_partners(self) -> None:
-        speeds = {each.peer_id: each.summary.work_weight**2 for each in self._members.live}
-        own = self._replica.work_weight**2
-        cap = max(own, speed_cap([own, *speeds.values()])) if len(speeds) + 1 >= MIN_VOTERS else math.inf
-        outliers = {peer_id for peer_id, speed in speeds.items() if speed > cap}
-        self._stats.report_distrusted(speeds.keys(), self._advice, outliers)
+        live = self._members.live
+        outliers: set[str] = set()
+        # A peer can overstate its speed in its record, which spends the budget, or in its work weight.
+        for own, claims in (
+            (self._replica.clock.work_per_s, [each.claims.tokens_per_s for each in live]),
+            (self._replica.work_weight**2, [each.summary.work_weight**2 for each in live]),
+        ):
+            counted = plausible_speeds(own, claims, self._run.exchange.max_speed)
+            for member, claim, speed in zip(live, claims, counted, strict=True):
+                if own and len(live) > 1 and (claim or 0.0) > REPORTED_EXCESS * speed:
+                    outliers.add(member.peer_id)
+        self._stats.report_distrusted({each.peer_id for each in live}, self._advice, outliers)
 
     def _check_contribution(self) -> None:
         """Raise an alarm if this peer trains too slowly to contribute or uploads too little for the model size."""

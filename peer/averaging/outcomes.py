@@ -123,10 +123,9 @@ class ExchangeStats:
     def report_distrusted(self, live: Set[str], advice: str, outliers: Set[str] = frozenset()) -> None:
         """Raise, update or clear the alarm that lists the live partners that are distrusted or banned.
 
-        `outliers` are the peers that claim to be far faster than the others, and should thus be the most useful.
+        `outliers` are the peers whose speed claims are far above the cap.
         """
-        overstating = [partner for partner in outliers if not self.trust.is_trusted(partner)]
-        reasons = dict.fromkeys(overstating, "it claims to be far faster than most peers, but its deltas help less")
+        reasons = dict.fromkeys(outliers, "it claims to be far faster than the others, so only part of its work counts")
         reasons |= dict.fromkeys(live & self.trust.distrusted, "its deltas raise the training loss and are discarded")
         for partner in live:
             if self.scores.backoff(partner).offenses >= OFFENSES_UNTIL_BAN:

@@ -9,42 +9,31 @@ aggregated with a median.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Sequence
 from statistics import median_low
 
 MAX_TOKENS = 10**18
 MIN_WORK_WEIGHT, MAX_WORK_WEIGHT = 1e-12, 1e15
-MAX_SPEED_RATIO = 4.0
+MAX_SPEED_RATIO = 12.0
 """Cap on another peer's self-reported speed, as a multiple of the fastest speed outside the fastest quarter of peers.
 
-A peer that is honestly faster than this is undercounted by the others, which then finish a token budget after it.
+It leaves room for a GPU among CPUs that are ten times slower. A peer that is honestly faster still is undercounted by
+the others, unless the run's `max_speed` says that such devices are expected.
 """
 
-MIN_VOTERS = 4
-SMALL_SWARM_SPEED_RATIO = 10.0
-"""The ratio for fewer than `MIN_VOTERS` peers. Such a swarm often consists of one fast and one or two slow devices."""
 
-
-def plausible_speeds(own: float, claims: Sequence[float | None], max_ratio: float = MAX_SPEED_RATIO) -> list[float]:
+def plausible_speeds(own: float, claims: Sequence[float | None], max_speed: float | None = None) -> list[float]:
     """Return the speed that this peer assumes for each of some other peers, in work per second.
 
     Args:
         own: This peer's speed.
         claims: Self-reported speeds of a random sample of the other peers. A peer reports None during its first round,
             in which case the median speed is used instead.
-        max_ratio: Cap on each claim (see `MAX_SPEED_RATIO`). The cap is never lower than `own`.
+        max_speed: The run's cap on each claim. If None, `MAX_SPEED_RATIO` applies, but the cap is at least `own`.
     """
     speeds = sorted([own, *(own if claim is None else claim for claim in claims)])
-    typical = median_low(speeds)
-    cap = max(own, speed_cap(speeds, max_ratio))
-    return [typical if claim is None else min(claim, cap) for claim in claims]
-
-
-def speed_cap(speeds: Sequence[float], max_ratio: float = MAX_SPEED_RATIO) -> float:
-    """Return the highest plausible speed, given the speeds of some peers (see `MAX_SPEED_RATIO`)."""
-    ratio = max_ratio if len(speeds) >= MIN_VOTERS else max(max_ratio, SMALL_SWARM_SPEED_RATIO)
-    return math.inf if math.isinf(ratio) else ratio * sorted(speeds)[3 * len(speeds) // 4 - 1]
+    cap = max_speed or max(own, MAX_SPEED_RATIO * speeds[3 * len(speeds) // 4 - 1])
+    return [min(median_low(speeds) if claim is None else claim, cap) for claim in claims]
 
 
 def bound_weight(claimed: float) -> float:

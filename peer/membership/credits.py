@@ -1,4 +1,4 @@
-"""The work that each invited member has contributed, as reported by the member itself."""
+"""The work that each invited member has contributed, as reported by the member and limited by the swarm's total."""
 
 from __future__ import annotations
 
@@ -8,29 +8,50 @@ from dataclasses import dataclass
 from peer.core.member import Member
 from peer.units import percent, quantity
 
+TOLERANCE = 1.25
+"""Factor by which the credits may exceed the swarm's token count, which is an estimate and omits rolled back work."""
+
 
 @dataclass(frozen=True)
 class Credit:
-    """A member's name, and the most work that it has reported, in `Run.unit`. The work is 0 if none is known."""
+    """A member's name and work, in `Run.unit`.
+
+    Attributes:
+        work: The work that counts, or 0 if none is known.
+        claimed: The most work that the member has reported.
+    """
 
     peer_id: str
     name: str
     work: int
+    claimed: int = 0
 
 
-def update_credits(known: Iterable[Credit], names: Mapping[str, str], records: Iterable[Member]) -> tuple[Credit, ...]:
+def update_credits(
+    known: Iterable[Credit], names: Mapping[str, str], records: Iterable[Member], tokens: int
+) -> tuple[Credit, ...]:
     """Return one credit per member, starting with the largest. Members keep their credit after they have left.
+
+    The largest claims are cut until the total fits the swarm's token count. A false claim thus gains only the work that
+    no other member has claimed, and `TOLERANCE`.
 
     Args:
         known: The previous credits.
         names: The names of the current members, keyed by peer id.
         records: Records of any peers.
+        tokens: The token count of the swarm.
     """
-    work = {each.peer_id: each.work for each in known}
+    claims = {each.peer_id: each.claimed for each in known}
     for record in records:
-        work[record.peer_id] = max(work.get(record.peer_id, 0), record.claims.work)
-    found = (Credit(peer_id, name, work.get(peer_id, 0)) for peer_id, name in names.items())
-    return tuple(sorted(found, key=lambda each: (-each.work, each.name)))
+        claims[record.peer_id] = max(claims.get(record.peer_id, 0), record.claims.work)
+    left = int(TOLERANCE * tokens)
+    credits: list[Credit] = []
+    for peer_id in sorted(names, key=lambda each: claims.get(each, 0)):
+        claimed = claims.get(peer_id, 0)
+        work = min(claimed, left // (len(names) - len(credits)))
+        credits.append(Credit(peer_id, names[peer_id], work, claimed))
+        left -= work
+    return tuple(sorted(credits, key=lambda each: (-each.work, each.name)))
 
 
 def credit_rows(credits: Sequence[Credit]) -> list[tuple[str, str, str]]:

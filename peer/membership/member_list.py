@@ -212,7 +212,7 @@ class MemberList:
         """Read a sample of records from the DHT and return the live members."""
         self._size.is_member = self._is_member
         found = self._add(await self.network.members(self.run_id))
-        self.credits = update_credits(self.credits, self.amendment.access.members, [self._own, *found])
+        self._update_credits([self._own, *found])
         self._found = {each.peer_id for each in found}
         for listener in self.listeners:
             listener()
@@ -319,6 +319,11 @@ class MemberList:
     @property
     def _size(self) -> SwarmSize:
         return self.network.swarm_size(self.run_id)
+
+    def _update_credits(self, records: Sequence[Member]) -> None:
+        summaries = [each.summary for each in (self._own, *self.live)]
+        if counts := [each.tokens for each in summaries if each.weights == "trained" and each.tokens]:
+            self.credits = update_credits(self.credits, self.amendment.access.members, records, median_low(counts))
 
     def _is_member(self, record: Member) -> bool:
         return self._has_ticket(record.peer_id, record.ticket) and self.check_access(record.peer_id) is None

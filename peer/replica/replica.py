@@ -35,7 +35,7 @@ from peer.core.state import (
     size_of,
 )
 from peer.core.summary import StateSummary, WeightsStatus
-from peer.core.token_count import MAX_SPEED_RATIO, plausible_speeds
+from peer.core.token_count import plausible_speeds
 from peer.core.validation import Validation
 from peer.errors import OutOfMemory
 from peer.optim.outer import (
@@ -467,9 +467,8 @@ class Replica:
             is_same_model = (other.generation, other.init_hash) == (own.generation, own.init_hash)
             return other.tokens if is_same_model and clock.limits.are_near(own.round, other.round) else 0
 
-        claims = [self.run.exchange.speed(each.claims.tokens_per_s) for each in sample]
-        max_ratio = math.inf if clock.amendment.access.is_invitation_only else MAX_SPEED_RATIO
-        speeds = plausible_speeds(clock.work_per_s, claims, max_ratio)
+        claims = [each.claims.tokens_per_s for each in sample]
+        speeds = plausible_speeds(clock.work_per_s, claims, self.run.exchange.max_speed)
         # All peers have to agree on the token count, so it does not depend on whom this peer trusts.
         clock.others_per_s = peers * fmean(speeds or [0.0])
         useful = [0.0 if each.peer_id in idle else speed for each, speed in zip(sample, speeds, strict=True)]

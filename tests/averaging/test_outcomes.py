@@ -10,7 +10,6 @@ import pytest
 from peer.averaging.divergence import ALARM_ON
 from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
-from peer.averaging.trust import Effect
 from peer.errors import Refusal
 from peer.monitoring import event_log, events
 from peer.monitoring.event_log import EventLog
@@ -51,15 +50,3 @@ def test_a_divergence_alarm_is_logged_once_when_it_begins_and_once_when_it_ends(
     assert "diverged by 50%" in on["detail"] and "peer status" in on["detail"]
     assert (off["what"], off["on"], off["threshold"]) == ("divergence", False, ALARM_ON)
     assert off["value"] < ALARM_ON
-
-
-def test_a_peer_that_claims_to_be_far_faster_is_named_if_its_deltas_help_less(
-    tmp_path: Path, stats: ExchangeStats
-) -> None:
-    benefits = {"ann": 1.0, "ben": 1.0, "cat": 1.0, "fast": 2.0, "liar": 0.3, "weak": 0.3}
-    for step in range(50):
-        for name, benefit in benefits.items():
-            stats.trust.record_effect(name, Effect(benefit, 0.2, 0.5, step))
-    stats.report_distrusted(benefits.keys(), "", outliers={"fast", "liar"})
-    (alarm,) = logged(tmp_path)
-    assert [name for name in benefits if f"peer {name} " in alarm["detail"]] == ["liar"]

@@ -21,13 +21,13 @@ from peer.membership.amendment_store import AmendmentStore
 from peer.monitoring.status import read_status
 from peer.net.base import Network, open_request
 from peer.net.join_link import JoinLink
-from peer.simulation.memory_network import MemoryHub
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync.run_config import RUN, fetch_run_config
 from peer.storage.home import Home
 from peer.web.pages import HomePage
 from peer.wire.peer_pb2 import AmendmentRequest, Inquiry, Message, Offer, RunRequest, StateRequest, SummaryRequest
 from tests.support.fake_donor import start_client
-from tests.support.memory_swarm import MemorySwarm, tiny_run
+from tests.support.memory_swarm import CONNECTION, MemorySwarm, tiny_run
 from tests.support.messages import collect_messages
 from tests.support.script import Script
 
@@ -37,9 +37,9 @@ pytestmark = pytest.mark.virtual
 class OrganizedSwarm(MemorySwarm):
     """A swarm whose daemons are named by their peer ids, with an organizer that has not joined yet."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, run: Manifest | None = None) -> None:
         self.home = Home(folder / "organizer")
-        super().__init__(folder, organizer.create_run(tiny_run(rounds=100_000), self.home.path))
+        super().__init__(folder, organizer.create_run(run or tiny_run(rounds=100_000), self.home.path))
         self.organizer = Identity.load(self.home.path).peer_id
 
     def invite(self, name: str) -> JoinLink:
@@ -50,10 +50,10 @@ class OrganizedSwarm(MemorySwarm):
         organizer.sign_and_save(store, amendment, organizer.organizer_key(self.home, self.run))
         return links[name]
 
-    def join_with(self, link: JoinLink) -> str:
+    def join_with(self, link: JoinLink, network: type[MemoryNetwork] = MemoryNetwork) -> str:
         """Start the daemon of an invited member, and return its id."""
         assert link.identity is not None
-        self.join(link.identity.peer_id, link=link)
+        self.join(link.identity.peer_id, network=network(self.hub, link.identity.peer_id, CONNECTION), link=link)
         return link.identity.peer_id
 
     async def ask(self, network: Network, ticket: bytes) -> dict[str, str]:

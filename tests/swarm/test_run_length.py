@@ -120,9 +120,9 @@ def test_every_step_trains_even_the_first_and_the_last(limit: str, steps: float)
 
 
 def test_false_claims_of_a_minority_have_a_bounded_effect() -> None:
-    assert plausible_speeds(100, [*[100] * 5, 1e12, 1e12]) == [*[100] * 5, 400, 400]
-    assert plausible_speeds(100, [1e12]) == [1000]
-    assert plausible_speeds(100, [1e12], max_ratio=math.inf) == [1e12]
+    assert plausible_speeds(100, [*[100] * 5, 1e12, 1e12]) == [*[100] * 5, 1200, 1200]
+    assert plausible_speeds(100, [1e12]) == [1200]
+    assert plausible_speeds(100, [5000, 1e12], max_speed=5000) == [5000, 5000]
     assert plausible_speeds(100, [100, 1, 1, 1, 1]) == [100, 1, 1, 1, 1]
 
 
@@ -144,6 +144,11 @@ def test_peers_with_different_gpus_agree_on_the_speed_of_the_swarm() -> None:
     speeds = [150e3] * 5 + [60e3] * 4 + [20e3] * 11
     for at, own in enumerate(speeds):
         assert own + sum(plausible_speeds(own, speeds[:at] + speeds[at + 1 :])) == pytest.approx(sum(speeds))
+
+
+@pytest.mark.parametrize("others", [1, 2, 3, 7, 29])
+def test_a_peer_that_is_ten_times_as_fast_as_the_rest_is_counted_in_full(others: int) -> None:
+    assert plausible_speeds(100, [1000, *[100] * (others - 1)])[0] == 1000
 
 
 def test_a_short_duration_keeps_a_warm_up() -> None:
