@@ -230,9 +230,8 @@ class OuterConfig:
             return max(1.0, self.lag_rounds * conditions.round_steps)
         wanted = _idle_lag_steps(conditions) if conditions.is_alone else SWEEPS_PER_LAG * conditions.sweep_steps
         # The outer step amplifies fast oscillations, and an inner momentum of β damps them by only 1 − β. With less
-        # than 4 / (1 − β) steps, SGD would diverge at a learning rate that is stable on one peer. An optimizer whose
-        # learning rate may grow normalizes its updates, and needs only half of that.
-        shortest = max(MIN_LAG_STEPS, (4 if self.max_lr_scale == 1 else 2) / (1 - conditions.inner_momentum))
+        # than 4 / (1 − β) steps, SGD would diverge at a learning rate that is stable on one peer.
+        shortest = max(MIN_LAG_STEPS, 4 / (1 - conditions.inner_momentum))
         return max(1.0, wanted, shortest / conditions.speeds.slowdown)
 
     def _length_decay(self, conditions: Conditions) -> float:
