@@ -15,7 +15,7 @@ import re
 import subprocess
 import sys
 from argparse import ArgumentParser, Namespace
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextvars import ContextVar
 from dataclasses import replace
@@ -312,8 +312,10 @@ class IdentityChanger:
         self._record = replace(member, peer_id=self._network.peer_id, addresses=self._network.addresses)
         return await self._publish(self._record)
 
-    async def _find_others(self, run_id: str, everyone: bool = False) -> list[Member]:
-        return [each for each in await self._members(run_id, everyone) if each.peer_id != self._network.peer_id]
+    async def _find_others(self, run_id: str, everyone: bool = False, including: Collection[str] = ()) -> list[Member]:
+        return [
+            each for each in await self._members(run_id, everyone, including) if each.peer_id != self._network.peer_id
+        ]
 
 
 def changing_identity(corrupt: Corrupt, steps: int) -> Corrupt:

@@ -15,13 +15,14 @@ from peer.net.addresses import is_loopback, parse_multiaddr
 from peer.storage.home import HOME, RENEW_S, Home
 from peer.system.signals import run_until_signal
 
-from .help import ADDRESSES, Command, examples, option, settings
+from .help import ADDRESSES, Command, examples, link_argument, option, settings
 
 BOOTSTRAP_HOME = HOME / "bootstrap"
 BOOTSTRAP_PORT = 7700
 
 
 @click.command(name="bootstrap", cls=Command, epilog=examples("peer bootstrap --announce peer.example.org:7700"))
+@link_argument
 @settings(*ADDRESSES)
 @option("--home", metavar="FOLDER", help=f"Directory that stores the node's key.  [default: {BOOTSTRAP_HOME}]")
 def command(**flags: Any) -> None:
@@ -29,7 +30,8 @@ def command(**flags: Any) -> None:
 
     The node does not train, so it needs no GPU and little memory, but it must accept inbound connections. It writes its
     address to HOME/address and prints it for use with --bootstrap. It listens on two consecutive TCP ports, by
-    default 7700 and 7701. One node can serve any number of runs.
+    default 7700 and 7701. One node can serve any number of runs. With a run's LINK, it relays only for that run,
+    so that strangers cannot occupy it.
     """
     config = Config.load(flags, {"home": BOOTSTRAP_HOME, "port": BOOTSTRAP_PORT})
     with suppress(KeyboardInterrupt):
@@ -43,7 +45,9 @@ async def _serve(config: Config) -> None:
     home = Home(config.home)
     with home.lock("", ""):
         identity = Identity.load(home.path)
-        endpoint = replace(config.endpoint, dht_first=True, lan=False)
+        endpoint = replace(
+            config.endpoint, dht_first=True, lan=False, secret=config.link.secret if config.link else None
+        )
         network = InternetNetwork(identity, home.path, endpoint)
         try:
             await network.start(refuse_stream)

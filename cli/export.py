@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("peer")
 
-DEFAULT_PEERS = 3
 """The smallest number of peers that outvotes one dishonest peer."""
 
 
@@ -59,7 +58,7 @@ DEFAULT_PEERS = 3
     type=click.IntRange(1, 64),
     metavar="K",
     help="Download the models of random peers until K of them agree. No daemon is needed.  "
-    f"[default with LINK: {DEFAULT_PEERS}]",
+    "[default with LINK: as many as a majority of the swarm needs, usually 5]",
 )
 @bootstrap_option
 @activity("exporting")
@@ -77,15 +76,14 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
     and the run's manifest. The daemon does not need to be stopped. To download from an invitation-only run, use your
     personal link.
     """
-    if flags["link"]:
-        count = count or DEFAULT_PEERS
+    from_swarm = bool(count or flags["link"])
     if flags["data"] and flags["no_eval"]:
         raise click.UsageError("--data cannot be combined with --no-eval.")
-    if flags["checkpoint"] and count:
+    if flags["checkpoint"] and from_swarm:
         raise click.UsageError("--checkpoint cannot be combined with LINK or --swarm.")
     if str(out).startswith(PREFIX):
         raise click.UsageError("Specify the output folder before the link: peer export OUT LINK.")
-    if flags["bootstrap"] and not count:
+    if flags["bootstrap"] and not from_swarm:
         raise click.UsageError("--bootstrap only applies to downloads; add --swarm K.")
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     config, home = _settings(flags)
@@ -101,9 +99,9 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
     else:
         run = Manifest.load(Home(config.home).manifest)
     if merge or not (run.lora and flags["no_eval"]):
-        _check_memory(run, from_swarm=bool(count), evaluates=not flags["no_eval"], merge=merge)
+        _check_memory(run, from_swarm, evaluates=not flags["no_eval"], merge=merge)
     # An adapter refers to its base model by a path in the cache if that model is not on the Hub.
-    if run.lora and (merge or (count and not run.lora.base and run.lora.serve == "always")):
+    if run.lora and (merge or (from_swarm and not run.lora.base and run.lora.serve == "always")):
         download_base(run, config, home)
     found = _verified_weights(run, config, home, out, count, flags)
     # Only a peer of the run knows the work of members who have left.
@@ -142,7 +140,7 @@ def _verified_weights(
     from peer.lm.loading import checkpoint_weights
     from peer.lm.swarm_weights import swarm_weights
 
-    if count is None:
+    if not (count or flags["link"]):
         found = checkpoint_weights(Home(config.home), run, flags["checkpoint"])
         verifier = None if flags["no_eval"] else _verifier(run, config, home, flags["data"])
         return verifier.verify_checkpoint(found) if verifier else found

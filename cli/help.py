@@ -88,6 +88,7 @@ SETTINGS = {
         "--invitation-only": "As the organizer, admit only members that you invite with `peer run invite`. To close "
         "a run that has started, pass this to `peer join`.",
         "--checkpoint NAME": "Checkpoint to load: latest, best, replaced, a round or a folder.  [default: latest]",
+        "--start-over": "Start from round 0 if no other peer is online, instead of waiting for the swarm's model.",
         "--serve": "Keep serving the model to other peers after the run ends.",
     },
     "Network": {

@@ -360,7 +360,7 @@ def show(**flags: Any) -> None:
         return await _find_peers(network, run)
 
     if bootstraps or not store.current.version:
-        found = client_session(ClientOptions(bootstraps), work)
+        found = client_session(ClientOptions(bootstraps, secret=run.link().secret), work)
     else:
         found = []
         logger.info("no bootstrap address is known yet, so only the locally stored amendment is shown")
@@ -452,7 +452,7 @@ def _publish(
 
     if not bootstraps:
         sign((), False)
-    published = bool(bootstraps) and client_session(ClientOptions(bootstraps), work)
+    published = bool(bootstraps) and client_session(ClientOptions(bootstraps, secret=run.link().secret), work)
     if needs_own_peer and home.paused_s is not None:
         click.echo(f"The local peer is paused and cannot serve the weights. Resume it with: peer resume{home.option}")
     if home.is_running or (published and not needs_own_peer):

@@ -22,6 +22,7 @@ from pydantic import AfterValidator, BeforeValidator, Field
 
 from peer.core.access import NO_TICKET, SECRET_BYTES, make_ticket
 from peer.core.amendment import Amendment
+from peer.core.summary import RoundLimits
 from peer.core.token_count import MAX_TOKENS, bound_weight
 from peer.core.version import describe_unknown_format
 from peer.errors import ConfigError, Refusal
@@ -39,8 +40,14 @@ MIN_ROUNDS = 20
 If a run would otherwise have fewer rounds, the rounds are shortened to reach this minimum.
 """
 
+MIN_STEP_S = 0.001
+"""Assumed minimum duration of an inner step, in seconds. It limits how fast rounds that are measured in steps pass."""
+
 SIGNED_PREFIX = b"peerloom run v1\0"
 """Domain separation prefix that prevents a signature on another kind of message from being accepted for a run."""
+
+SIGNED_START_BYTES = SIGNATURE_BYTES + 8
+"""Size of `Run.signature`."""
 
 SECRET_PREFIX = b"peerloom secret v1\0"
 
@@ -118,7 +125,7 @@ class Run:
         init_hash: Hash of the initial weights. If set, a peer whose initial weights differ downloads the state from
             another peer before training.
         organizer: Public key of the organizer, who signs the run and its amendments. `Swarm` and `create_run` set it.
-        signature: The organizer's signature.
+        signature: The organizer's signature, followed by the time at which the run was created (see `start_s`).
         secret: The secret of the join link, which admits a peer to a run with an organizer. It is not part of the
             definition, so it is neither hashed nor sent to other peers.
         implied: Default values that do not affect the run id. For internal use.
@@ -149,7 +156,7 @@ class Run:
     exchange: ExchangeConfig = field(default_factory=ExchangeConfig)
     init_hash: Annotated[str, Field(pattern="^([0-9a-f]{64}){0,2}$")] = ""
     organizer: Annotated[str, Field(pattern="^([0-9a-f]{64})?$")] = ""
-    signature: Annotated[str, Field(pattern=f"^([0-9a-f]{{{2 * SIGNATURE_BYTES}}})?$")] = ""
+    signature: Annotated[str, Field(pattern=f"^([0-9a-f]{{{2 * SIGNED_START_BYTES}}})?$")] = ""
     secret: Annotated[str, Field(pattern=f"^([0-9a-f]{{{2 * SECRET_BYTES}}})?$")] = field(default="", repr=False)
     # Default values that are excluded from the hash, keyed by dotted name.
     implied: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
@@ -178,6 +185,29 @@ class Run:
     def has_ended(self, amendment: Amendment, round: int, tokens: int) -> bool:
         """Return whether the run is finished at the given round and token count."""
         return round >= amendment.last_round(self.rounds) or tokens >= (amendment.budget(self.tokens) or math.inf)
+
+    @property
+    def limits(self) -> RoundLimits:
+        """The limits on the round numbers of this run."""
+        return RoundLimits(self.exchange.max_lag, self.round_seconds or MIN_STEP_S * (self.inner_steps or 1))
+
+    def start_s(self, amendment: Amendment) -> float:
+        """Return the signed Unix time before which nobody has trained, or 0 if there is none.
+
+        It comes with the definition, so no peer can withhold it. An amendment can only correct it.
+        """
+        return amendment.start_s or int(self.signature[2 * SIGNATURE_BYTES :] or "0", 16)
+
+    def min_seconds(self, amendment: Amendment, round: int, tokens: int) -> float:
+        """Return the shortest time in which any swarm can reach a round and a token count.
+
+        The token count has a bound only if `ExchangeConfig.max_speed` is set.
+        """
+        shortened = MIN_ROUNDS if self.tokens or amendment.tokens else 0
+        access = amendment.access
+        peers = len(access.invited) if access.is_invitation_only else self.shards
+        max_per_s = max(1, peers) * (self.exchange.max_speed or math.inf)
+        return max(self.limits.min_seconds(round - shortened), tokens / max_per_s)
 
     def expected_rounds(self, amendment: Amendment, round: int, tokens: int) -> int:
         """Estimate the total number of rounds from the average number of tokens per round so far.
@@ -225,10 +255,11 @@ class Run:
         """Return the JSON text that is hashed, signed and sent to joining peers."""
         return json.dumps(self._definition(), sort_keys=True, separators=(",", ":"), allow_nan=False)
 
-    def sign(self, organizer: Identity) -> Self:
-        """Return a copy of this run that is signed by `organizer`. The same key always gives it the same secret."""
+    def sign(self, organizer: Identity, start_s: float = 0.0) -> Self:
+        """Return a copy of this run that is signed by `organizer`. Its id and its secret do not depend on `start_s`."""
         run = replace(self, organizer=organizer.public_key.hex()).check()
-        signature = organizer.sign(SIGNED_PREFIX + run.canonical().encode())
+        start = max(0, int(start_s)).to_bytes(8, "big")
+        signature = organizer.sign(SIGNED_PREFIX + run.canonical().encode() + start) + start
         secret = hashlib.sha256(organizer.sign(SECRET_PREFIX + run.run_id.encode())).digest()[:SECRET_BYTES]
         return replace(run, signature=signature.hex(), secret=secret.hex())
 
@@ -271,7 +302,8 @@ class Run:
     def signature_valid(self) -> bool:
         """Whether the organizer's signature matches this definition. Always True if the run has no organizer."""
         key, signature = bytes.fromhex(self.organizer), bytes.fromhex(self.signature)
-        return not key or verify(key, SIGNED_PREFIX + self.canonical().encode(), signature)
+        content = SIGNED_PREFIX + self.canonical().encode() + signature[SIGNATURE_BYTES:]
+        return not key or verify(key, content, signature[:SIGNATURE_BYTES])
 
     def _definition(self) -> dict[str, Any]:
         return {key: value for key, value in self._stated_values().items() if key not in ("signature", "secret")}

@@ -757,7 +757,7 @@ class Averager:
     def _observe_swarm(self) -> None:
         """Tell the replica how fast it is being mixed, and what the other peers do. Distrusted peers count as idle."""
         replica = self._replica
-        live = self._members.live
+        live = [each for each in self._members.live if self._members.is_possible(each.summary)]
         idle = {each.peer_id for each in live if not self.trust.is_trusted(each.peer_id)}
         sweep_s = self._sweep.estimate(runtime.monotonic(), self.allowed_sweep_s, replica.status.round_s)
         replica.queue.send("swarm", partial(replica.observe_swarm, live, self._members.count, idle))

@@ -45,6 +45,11 @@ def make_ticket(secret: str, peer_id: str) -> bytes:
     return hmac.digest(bytes.fromhex(secret), b"peerloom ticket v1\0" + peer_id.encode(), "sha256")[:TICKET_BYTES]
 
 
+def has_ticket(secret: str, name: str, ticket: bytes) -> bool:
+    """Return whether a ticket is valid for a peer id or a DHT node's key. Without a secret, everybody is admitted."""
+    return not secret or hmac.compare_digest(ticket, make_ticket(secret, name))
+
+
 @dataclass(frozen=True)
 class AccessList:
     """The peers that the organizer has invited or blocked.

@@ -78,6 +78,7 @@ class Amendment:
         decay: Optional final learning rate decay, which ends the run early.
         rollback: The latest rollback.
         tokens: The new token budget. It applies only if `rounds` is set.
+        start_s: Replaces the time in the run's signature. See `Run.start_s`.
     """
 
     version: int = 0
@@ -87,6 +88,7 @@ class Amendment:
     decay: Decay | None = None
     rollback: Rollback | None = None
     tokens: Annotated[int, Field(ge=1, le=MAX_TOKENS)] | None = None
+    start_s: Annotated[float, Field(allow_inf_nan=False)] | None = None
 
     @property
     def generation(self) -> int:

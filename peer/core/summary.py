@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from enum import IntEnum
 from typing import Literal
 
 from peer.core.fingerprint import Fingerprint, Projection, parse_projection
@@ -23,6 +24,14 @@ CLOCK_TOLERANCE = 1.05
 MAX_ROUND = 10**9
 
 WeightsStatus = Literal["missing", "initial", "trained"]
+
+
+class Stage(IntEnum):
+    """How far a peer has come in a run."""
+
+    TRAINING = 0
+    DONE = 1
+    FINAL = 2
 
 
 @dataclass(frozen=True)
@@ -53,6 +62,11 @@ class StateSummary:
     is_done: bool = False
     is_final: bool = False
     fingerprint: Fingerprint | None = None
+
+    @property
+    def stage(self) -> Stage:
+        """Whether the peer is training, done, or has final weights."""
+        return Stage.FINAL if self.is_final else Stage(self.is_done)
 
     def distance(self, other: StateSummary, origin: Projection) -> float:
         """Return `Fingerprint.distance`, or infinity unless both models have been measured."""
@@ -128,22 +142,21 @@ class RoundLimits:
         """Return the most rounds by which a peer can advance in some time."""
         return int(CLOCK_TOLERANCE * seconds / self.min_round_s) + self.max_lag + 1
 
+    def min_seconds(self, rounds: int) -> float:
+        """Return the shortest time in which a peer can advance by some rounds."""
+        return max(0, rounds - self.max_lag - 1) * self.min_round_s / CLOCK_TOLERANCE
+
 
 def check_partner(one: StateSummary, other: StateSummary) -> Refusal | None:
     """Return a refusal if averaging two peers' weights would degrade the better model, or None otherwise."""
     if one.generation != other.generation:
         return Refusal("rollback", "only one of the two peers has applied the organizer's rollback")
-    if have_different_inits(one, other):
+    if one.init_hash != other.init_hash:
         return Refusal("init-hash", "the models started from different weights, so one model will replace the other")
     if outclasses(one.validation, other.validation) or outclasses(other.validation, one.validation):
         detail = "the validation losses differ too much for averaging, so the worse model will be replaced"
         return Refusal("quality", detail)
     return None
-
-
-def have_different_inits(one: StateSummary, other: StateSummary) -> bool:
-    """Return whether two models have different initial weights, in which case one must replace the other."""
-    return bool(one.init_hash and other.init_hash) and one.init_hash != other.init_hash
 
 
 def outclasses(one: Validation | None, other: Validation | None) -> bool:

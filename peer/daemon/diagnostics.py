@@ -23,7 +23,7 @@ from peer.daemon.startup import requested_run
 from peer.errors import ConfigError, PeerError
 from peer.lm.device import choose_backend, unused_gpu_warning
 from peer.lm.host_memory import count_trained_parameters, missing_gpu_bytes, training_need
-from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
+from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest, load_run
 from peer.lm.models import configs
 from peer.lm.placement import DESKTOP_BYTES
 from peer.membership.amendment_store import CLIENT_ASKS, AmendmentStore
@@ -84,6 +84,7 @@ def diagnose(config: Config, report: Callable[[Finding], None]) -> None:
         return
     identity = config.link.identity if config.link else None
     options = ClientOptions(bootstraps, identity=identity, listen=config.listen, port_mapping=config.port_mapping)
+    options = replace(options, secret=_find_secret(config))
     if not home.is_running:  # The configured port is available only if the daemon is not running.
         options = replace(options, port=config.port, announce=config.announce, ports_of=home.path)
     try:
@@ -92,6 +93,15 @@ def diagnose(config: Config, report: Callable[[Finding], None]) -> None:
         report(Finding("swarm", "error", str(error)))
     except TimeoutError:
         report(Finding("swarm", "warning", "the remaining checks timed out; try again when the machine is less busy"))
+
+
+def _find_secret(config: Config) -> str | None:
+    """Return the secret with which the members of the run serve as relays for the check, if there is a run."""
+    if config.link is not None:
+        return config.link.secret
+    with suppress(PeerError):
+        return load_run(config.run).secret if config.run else None
+    return None
 
 
 def check_device(name: str, gpus: Sequence[str]) -> Finding:

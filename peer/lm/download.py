@@ -47,7 +47,7 @@ def download_run(link: JoinLink, config: SwarmConfig, folder: Path, home: Home |
     logger.info("fetching the definition of run %s from its peers", link.run_id)
     known_peers = home.path / KNOWN_FILE if home else None
     options = ClientOptions(
-        config.bootstrap, identity=link.identity, known_peers_file=known_peers, listen=config.listen
+        config.bootstrap, identity=link.identity, known_peers_file=known_peers, listen=config.listen, secret=link.secret
     )
     run = client_session(options, lambda network: fetch_run_config(network, link, Manifest, folder))
     if run.data.paths:
@@ -135,4 +135,5 @@ def client_options(run: Manifest, config: SwarmConfig, home: Home | None) -> Cli
     identity = config.link.identity if config.link else None
     if home and not identity and AmendmentStore(run, home.amendment(run.run_id)).current.access.is_invitation_only:
         identity = Identity.load(home.path)
-    return ClientOptions(bootstraps, RateLimits(config.max_upload, config.max_download, relay=False), identity)
+    limits = RateLimits(config.max_upload, config.max_download, relay=False)
+    return ClientOptions(bootstraps, limits, identity, secret=run.link().secret)

@@ -9,7 +9,7 @@ from peer.core.state import Tensors
 from peer.core.summary import CLEAR_MARGIN
 from peer.core.validation import Validation, with_margin
 from peer.membership.credits import Credit
-from peer.units import counted
+from peer.membership.quorum import Vote
 
 MIN_PEERS = 3
 """Number of peers that must send their models for one dishonest peer to be outvoted."""
@@ -72,6 +72,7 @@ class ModelSource:
         recorded: The last validation result that is stored in the checkpoint. It may predate the weights.
         peers: The peers whose models were downloaded. This tuple is empty for a checkpoint.
         asked: Number of peers that were asked for their model, including those that did not send it.
+        vote: Whether the peers that agree are a majority, or None for a checkpoint.
         credits: The invited members of the run and their work.
     """
 
@@ -82,6 +83,7 @@ class ModelSource:
     recorded: Validation | None = None
     peers: tuple[PeerReport, ...] = ()
     asked: int = 0
+    vote: Vote | None = None
     credits: tuple[Credit, ...] = ()
 
     @property
@@ -111,10 +113,10 @@ class ModelSource:
         elif self.round == 0:
             found.append("this model is untrained: it has not completed a round; export it again later")
         believed = " and ".join(each.peer_id[:8] for each in self.peers if each.agrees)
-        if self.peers and 2 * self.agreeing <= self.asked:
+        if self.vote and not self.vote.is_majority:
             found.append(
-                f"this model is unverified: it has no majority among the {counted(self.asked, 'peer')} that were "
-                f"asked, so the export had to believe {believed}; try again, or ask more peers with --swarm"
+                f"this model is unverified: it has no majority ({self.vote.reason}), so the export had to believe "
+                f"{believed}; try again, or ask more peers with --swarm"
             )
         elif 0 < len(self.peers) < MIN_PEERS:
             found.append(

@@ -16,12 +16,14 @@ from peer.core.state import Tensors, state_of
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.lm.agreement import average, find_agreement, median_shares, relative_distance
 from peer.lm.manifest import Manifest
-from peer.lm.model_source import Measurement, ModelSource, PeerReport
+from peer.lm.model_source import MIN_PEERS, Measurement, ModelSource, PeerReport
 from peer.lm.verification import Verifier
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.member_list import MemberList
+from peer.membership.quorum import Vote, count_votes
 from peer.net.base import Network
 from peer.net.client import ClientOptions, client_session
+from peer.run import Run
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import Download
 from peer.statesync.state_file import StateFile, file_bytes
@@ -35,6 +37,11 @@ logger = logging.getLogger(__name__)
 POLL_S = 1.0
 SEARCH_S = 20.0
 """Timeout, in seconds, for the DHT search. After this time, the peers found so far are used."""
+
+SIGMAS = 2.2
+"""See `peer.membership.quorum.SIGMAS`. Each vote is a download, so this is the most that five unanimous ones exceed."""
+
+MAX_MODELS = 15
 
 MAX_FAILURES = 64
 """Number of failed downloads after which no more peers are asked."""
@@ -92,7 +99,7 @@ class _Comparison:
         """Indices of the candidates that agree."""
         return find_agreement(self.distances)
 
-    def combine(self, asked: int) -> ModelSource:
+    def combine(self, asked: int, vote: Vote) -> ModelSource:
         """Return the geometric median of the models that agree.
 
         Raises:
@@ -114,16 +121,16 @@ class _Comparison:
             PeerReport(each.peer_id, each.round, each.tokens, measured.loss if measured else None, index in agreeing)
             for index, (each, measured) in enumerate(zip(self.candidates, self.measurements, strict=True))
         ]
-        has_majority = 2 * len(agreeing) > len(reports)
-        round = median_low(each.round for each in reports if has_majority or each.agrees)
-        return ModelSource(weights, round, origin, measurement, peers=(*reports, *self.broken), asked=asked)
+        round = median_low(each.round for each in reports if vote.is_majority or each.agrees)
+        return ModelSource(weights, round, origin, measurement, peers=(*reports, *self.broken), asked=asked, vote=vote)
 
 
 class WeightsFetcher:
     """Downloads the models of random peers until enough of them agree.
 
     Args:
-        run: The run's manifest.
+        run: The definition of the run.
+        layout: The exact layout of the model's tensors.
         members: The run's member list.
         verifier: Measures each model. If None, the models are only compared with each other.
         folder: An existing folder for temporary files, which take 4 bytes per parameter for each peer.
@@ -131,23 +138,32 @@ class WeightsFetcher:
     """
 
     def __init__(
-        self, run: Manifest, members: MemberList, verifier: Verifier | None, folder: Path, search_s: float = SEARCH_S
+        self,
+        run: Run,
+        layout: BlockLayout,
+        members: MemberList,
+        verifier: Verifier | None,
+        folder: Path,
+        search_s: float = SEARCH_S,
     ) -> None:
         self._run = run
         self._members = members
         self._folder = folder
-        self._layout = BlockLayout.of(state_of(run.build_on_meta(), with_frozen=not run.lora), is_exact=True)
+        self._layout = layout
         self._search_end_s = runtime.monotonic() + search_s
         self._comparison = _Comparison(verifier)
         self._asked: set[str] = set()
         self._failures: dict[str, str] = {}
         self._downloads: dict[asyncio.Task[_Candidate], str] = {}
 
-    async def fetch(self, count: int) -> ModelSource:
+    async def fetch(self, count: int | None = None) -> ModelSource:
         """Return the robust average of a majority of the sampled peers, or else that of the largest group.
 
-        Peers are asked until at least `count` of them agree and form a majority, until 2 × `count` + 1 models have been
-        downloaded, or until no peer is left.
+        Args:
+            count: If None, peers are asked until those that agree are a majority of the swarm beyond the sampling
+                error, which takes five if all agree. Otherwise, `count` peers that agree are enough if they are a
+                majority of those that were asked, and at most 2 × `count` + 1 models are downloaded. The number of
+                models is odd, unless no peer is left.
 
         Raises:
             Unreachable: If no peer sends its weights, or if most peers have not applied the latest rollback.
@@ -160,7 +176,7 @@ class WeightsFetcher:
                 download.cancel()
             await asyncio.gather(*self._downloads, return_exceptions=True)
         if self._comparison.candidates:
-            return await asyncio.to_thread(self._comparison.combine, len(self._asked))
+            return await asyncio.to_thread(self._comparison.combine, len(self._asked), self._vote(is_sample=not count))
         if broken := self._comparison.broken:
             raise ConfigError(
                 f"the weights from {counted(len(broken), 'peer')} are clearly worse than an untrained model; try again "
@@ -172,15 +188,15 @@ class WeightsFetcher:
             "or --bootstrap. If the run has ended, ask a participant to serve the model with: peer join --serve"
         )
 
-    async def _collect(self, count: int) -> None:
+    async def _collect(self, count: int | None) -> None:
         overdue_s = PATIENCE_S + 8 * self._layout.size_bytes / USUAL_BITS_PER_S
         is_overdue = False
-        while len(self._comparison) <= 2 * count and not self._has_majority(count):
+        while len(self._comparison) < (2 * count + 1 if count else MAX_MODELS) and not self._is_decided(count):
             if len(self._downloads) < (MAX_CONCURRENT if is_overdue else 1):
                 if member := await self._choose_peer():
                     self._asked.add(member.peer_id)
                     self._downloads[asyncio.create_task(self._download(member))] = member.peer_id
-                elif not self._downloads or self._has_majority(1):
+                elif not self._downloads or self._vote(is_sample=not count).is_majority:
                     for peer_id in self._downloads.values():
                         logger.info(f"skipping peer {peer_id[:8]}: it is slow, and a majority already agrees")
                     return
@@ -195,10 +211,18 @@ class WeightsFetcher:
                     logger.info(f"skipping peer {peer_id[:8]}: {error}")
             is_overdue = is_overdue and bool(self._downloads)
 
-    def _has_majority(self, min_count: int) -> bool:
-        """Return whether at least `min_count` peers agree and outnumber all other peers that were asked."""
-        agreeing = len(self._comparison.agreeing)
-        return agreeing >= min_count and 2 * agreeing > len(self._asked)
+    def _vote(self, is_sample: bool) -> Vote:
+        """Return the vote on the models that agree. A peer that has been asked counts even if it has sent nothing."""
+        found = self._comparison
+        agreeing = found.agreeing
+        ballots = {each.peer_id: index in agreeing for index, each in enumerate(found.candidates)}
+        return count_votes({**dict.fromkeys(self._asked), **ballots}, self._members.count if is_sample else 0, SIGMAS)
+
+    def _is_decided(self, count: int | None) -> bool:
+        vote = self._vote(is_sample=not count)
+        # Two halves that differ would count as models that agree, because no smaller radius contains a majority.
+        is_odd = len(self._comparison.candidates) % 2 == 1
+        return vote.is_majority and is_odd and len(vote.holders) >= (count or MIN_PEERS)
 
     @property
     def _generation(self) -> int:
@@ -216,7 +240,7 @@ class WeightsFetcher:
             if not live and not self._asked:
                 await self._members.check_versions()
             current = [member for member in live if member.summary.generation == self._generation]
-            is_rolling_back = 2 * len(current) < len(live)
+            is_rolling_back = count_votes({each.peer_id: each not in current for each in live}).is_majority
             unasked = [member for member in current if member.peer_id not in self._asked]
             if unasked and not is_rolling_back:
                 return runtime.rng().choice(unasked)
@@ -266,9 +290,14 @@ class WeightsFetcher:
         return download
 
 
+def export_layout(run: Manifest) -> BlockLayout:
+    """Return the layout in which an export downloads a run's model."""
+    return BlockLayout.of(state_of(run.build_on_meta(), with_frozen=not run.lora), is_exact=True)
+
+
 def swarm_weights(
     run: Manifest,
-    count: int,
+    count: int | None,
     options: ClientOptions,
     verifier: Verifier | None,
     folder: Path,
@@ -288,7 +317,7 @@ def swarm_weights(
         await members.refresh_amendment()
         if options.identity and options.identity.peer_id not in members.amendment.access.invited:
             raise Unreachable("no peer has sent an access list that contains your invitation; try again later")
-        found = await WeightsFetcher(run, members, verifier, folder).fetch(count)
+        found = await WeightsFetcher(run, export_layout(run), members, verifier, folder).fetch(count)
         return replace(found, credits=members.credits)
 
     return client_session(options, fetch)

@@ -6,6 +6,7 @@ HOME/swarm.json holds the member list for `peer top` and other local processes.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -24,7 +25,8 @@ from peer.core.version import PROTOCOL, Version, describe_skew
 from peer.errors import ConfigError, Refusal
 from peer.membership.amendment_store import CLIENT_ASKS, SPREAD, AmendmentStore
 from peer.membership.credits import Credit, update_credits
-from peer.membership.sampling import MAX_PER_PARTNER, PeerSample
+from peer.membership.quorum import MAX_VOTERS, Quorum
+from peer.membership.sampling import CLOCK_SLACK_S, MAX_PER_PARTNER, PeerSample
 from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_any, open_request
 from peer.net.dht_keys import SwarmSize
 from peer.system import files, runtime
@@ -100,6 +102,9 @@ def _foreign_version(members: Sequence[Member]) -> Version | None:
 TICK_S = 1.0
 MAX_TICKETS = 1024
 
+REFRESHES_PER_ROLL_CALL = 8
+"""In a large swarm, every this many refreshes look up all voters, so that those who have left can be forgotten."""
+
 
 class MemberList:
     """Publishes this peer's record and maintains a random sample of the live members of its run.
@@ -115,6 +120,7 @@ class MemberList:
     Attributes:
         ticket: The proof that this peer has the join link. The first message of each stream must carry it.
         credits: See `PeerList`.
+        quorum: The members that are entitled to vote, as of the last refresh.
         listeners: Functions that are called whenever records have been read from the DHT.
     """
 
@@ -136,7 +142,7 @@ class MemberList:
         self._has_ticket = lru_cache(MAX_TICKETS)(lambda peer_id, ticket: run.check_ticket(peer_id, ticket) is None)
         self._sample = PeerSample("" if is_client else network.peer_id, runtime.rng())
         self._is_client = is_client
-        self._found: set[str] = set()  # in the latest lookup
+        self.quorum = Quorum(runtime.rng().getrandbits(32))
         self.listeners: list[Callable[[], None]] = []
         self._warned_of_newer = set[bool]()
 
@@ -151,13 +157,15 @@ class MemberList:
         return [member for member in self._admitted if member.version.is_compatible]
 
     @property
-    def records(self) -> list[Member]:
-        """The current records of other peers, including the tombstones of those that have left.
+    def live_voters(self) -> list[Member]:
+        """The live members of the quorum in its secret order, preceded by the peer that serves a rollback."""
+        live = {member.peer_id: member for member in self.live}
+        return [live[peer_id] for peer_id in self._voter_ids if peer_id in live]
 
-        In a large swarm, these are only the records of the latest lookup, because the rest of `live` may be outdated.
-        """
-        records = [each for each in self._sample.records(self.now()) if self.knows_all or each.peer_id in self._found]
-        return [each for each in records if each.version.is_compatible and self.check_access(each.peer_id) is None]
+    @property
+    def _voter_ids(self) -> list[str]:
+        rollback = self.amendment.rollback
+        return list(dict.fromkeys([*([rollback.donor] if rollback else []), *self.quorum.known]))
 
     @property
     def _admitted(self) -> list[Member]:
@@ -208,12 +216,20 @@ class MemberList:
         async with open_request(self.network, member, message, timeout_s) as stream:
             return await stream.receive(timeout_s)
 
-    async def refresh(self) -> list[Member]:
-        """Read a sample of records from the DHT and return the live members."""
+    async def refresh(self, voters: bool = False) -> list[Member]:
+        """Read a sample of records from the DHT, and those of all voters if requested, and return the live members."""
         self._size.is_member = self._is_member
-        found = self._add(await self.network.members(self.run_id))
-        self._update_credits([self._own, *found])
-        self._found = {each.peer_id for each in found}
+        is_complete = voters or self.knows_all
+        if not voters or self.knows_all:
+            records = await self.network.members(self.run_id)
+        else:
+            everyone = self._size.size <= 2 * MAX_VOTERS
+            records = await self.network.members(self.run_id, everyone, () if everyone else self._voter_ids)
+        self._update_credits([self._own, *self._add(records)])
+        known = [each for each in self._sample.records(self.now()) if each.version.is_compatible]
+        admitted = [each for each in known if self.check_access(each.peer_id) is None]
+        quorum = self.quorum.without(lambda peer_id, _: self.check_access(peer_id) is not None)
+        self.quorum = quorum.observe(admitted, self.now(), self.count + 1, is_complete)
         for listener in self.listeners:
             listener()
         return self.live
@@ -287,11 +303,11 @@ class MemberList:
 
         The record is also published as soon as the round or shard returned by `progress` changes.
         """
-        while True:
+        for refreshes in itertools.count():
             published = progress()
             # Read before publishing, because publishing would overwrite the record of another peer that uses the same
             # key.
-            await self.refresh()
+            await self.refresh(voters=refreshes % REFRESHES_PER_ROLL_CALL == 0)
             await self.publish(*published, claims())
             await self._write_file()
             self.warn_of_other_versions()
@@ -308,6 +324,12 @@ class MemberList:
     def check_access(self, peer_id: str) -> Refusal | None:
         """Return a refusal if the access list excludes the peer, or None if the peer is admitted."""
         return self.amendments.check(peer_id)
+
+    def is_possible(self, summary: StateSummary) -> bool:
+        """Return whether the time since the run's signed start allows the round and the token count of a summary."""
+        start_s = self._run.start_s(self.amendment)
+        needed_s = self._run.min_seconds(self.amendment, summary.round, summary.tokens)
+        return not start_s or needed_s <= max(0.0, self.now() - start_s) + CLOCK_SLACK_S
 
     async def refresh_amendment(self) -> bool:
         """Fetch the amendment from other peers and return whether it changed."""

@@ -19,7 +19,9 @@ from peer.core.state import all_finite
 from peer.core.token_count import tokens_at_round
 from peer.errors import ConfigError
 from peer.identity import Identity
+from peer.membership import member_list
 from peer.membership.amendment_store import AmendmentStore
+from peer.membership.quorum import find_majority
 from peer.monitoring.status import read_status
 from peer.net.hivemind_node import prefer_ports
 from peer.optim.inner import check_schedule
@@ -75,12 +77,15 @@ def create_run(run: RunT, home: str | os.PathLike[str], invitation_only: bool = 
     store = AmendmentStore(run, folder.amendment(run.run_id))
     if not store.current.version:
         access = _invitation_only(AccessList(), folder) if invitation_only else AccessList()
-        version = PLACEHOLDER_VERSION if was_restored else PLACEHOLDER_VERSION + 1
-        sign_and_save(store, Amendment(version=version, access=access), key)
+        first = Amendment(PLACEHOLDER_VERSION + 1, access, start_s=runtime.time())
+        if was_restored:
+            folder.expect_history()
+            first = Amendment(PLACEHOLDER_VERSION, access)
+        sign_and_save(store, first, key)
     elif invitation_only:
         require_invitations(folder, run)
     prefer_ports(folder.path, run.run_id)
-    return run
+    return run.sign(key, store.current.start_s or 0.0)
 
 
 def _explain_keys(home: Home) -> None:
@@ -226,6 +231,19 @@ def require_invitations(home: Home, run: Run) -> None:
             sign_and_save(store, replace(draft, access=access), key)
 
 
+def correct_start(home: Home, run: Run, start_s: float) -> None:
+    """Sign an earlier start. The signed one is too late if this machine's clock was ahead of the swarm's time.
+
+    Raises:
+        ConfigError: If `home` lacks the organizer's key, or the amendment cannot be saved.
+    """
+    key = organizer_key(home, run)
+    with amendment_lock(home):
+        store = AmendmentStore(run, home.amendment(run.run_id))
+        draft = draft_amendment(run, store.current, confirmed=False, start_over=False)
+        sign_and_save(store, replace(draft, start_s=start_s), key)
+
+
 def with_blocked(access: AccessList, peers: Collection[str], is_blocked: bool) -> AccessList:
     """Return a copy of the access list in which the given peers are blocked or unblocked.
 
@@ -300,10 +318,9 @@ def with_rollback(draft: Amendment, run: Run, round: int, sha256: str, donor: st
 def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequence[Member], strict: bool) -> int:
     """Return the swarm's current round.
 
-    The round numbers of other peers are self-reported, so each connected peer has one vote. If the peer in `home` is
-    training, the median vote can raise its round by up to `max_lag`, because it would not catch up on a smaller gap.
-    Otherwise, the latest local checkpoint also has a vote. If a majority of the votes are within `max_lag` rounds of
-    the median vote, the median is returned. If there is no majority, the round of that checkpoint is returned.
+    If the peer in `home` is training, the others can raise its round by up to `max_lag`, because it would not catch up
+    on a smaller gap. Otherwise, the members that it last knew of vote together with its latest checkpoint. Without a
+    majority, the round of that checkpoint is returned.
 
     Raises:
         ConfigError: If there is no majority and `strict` is set.
@@ -311,17 +328,19 @@ def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequenc
     saved, rollback = checkpoint.newest(home.path), amendment.rollback
     if rollback and home.rollback.exists() and (saved is None or saved.generation < rollback.generation):
         return rollback.round  # the rollback was requested but has not been applied yet
-    votes = [member.round for member in connected if amendment.access.check(member.peer_id) is None]
+    rounds = {each.peer_id: each.round for each in connected if amendment.access.check(each.peer_id) is None}
     if home.is_running and (status := read_status(home)).started and not status.paused:
-        return min(max(status.round, median_high(votes or [0])), status.round + run.exchange.max_lag)
-    votes += [saved.round] if saved else []
-    median = median_low(votes or [0])
-    if 2 * sum(abs(vote - median) <= run.exchange.max_lag for vote in votes) > len(votes):
-        return median
-    if strict and votes:
+        return min(max(status.round, median_high(rounds.values() or [0])), status.round + run.exchange.max_lag)
+    known = member_list.read(home.swarm)
+    silent = [each.peer_id for each in known.peers if amendment.access.check(each.peer_id) is None] if known else []
+    rounds |= {"": saved.round} if saved else {}
+    vote = find_majority({**dict.fromkeys(silent), **rounds}, run.limits.are_near)
+    if vote.is_majority:
+        return median_low(rounds[each] for each in vote.holders)
+    if strict and rounds and not (saved and all(run.limits.are_near(saved.round, each) for each in rounds.values())):
         raise ConfigError(
-            f"the current round is ambiguous: this home and the peers report rounds {min(votes)} to {max(votes)}; "
-            f"try again while the local peer is training; {home.start_advice}"
+            f"the current round is ambiguous: this home and the peers report rounds {min(rounds.values())} to "
+            f"{max(rounds.values())} ({vote.reason}); try again while the local peer is training; {home.start_advice}"
         )
     return saved.round if saved else 0
 

@@ -8,7 +8,7 @@ implementations pass the same contract tests.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol
@@ -231,7 +231,7 @@ class Network(Protocol):
     async def withdraw(self, member: Member) -> None:
         """Replace this peer's record with a tombstone, if the DHT is reachable. This method never raises."""
 
-    async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
+    async def members(self, run_id: str, everyone: bool = False, including: Collection[str] = ()) -> list[Member]:
         """Return a random sample of a run's valid records.
 
         The sample may include this peer's own record and the tombstones of peers that have left.
@@ -239,6 +239,7 @@ class Network(Protocol):
         Args:
             run_id: Id of the run.
             everyone: If True, return all records. In that case, the lookup takes longer in larger swarms.
+            including: Ids of peers whose records are looked up in addition to the sample.
 
         Raises:
             ConfigError: If another process is publishing records with this peer's key.

@@ -18,12 +18,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import heapq
 import math
 import random
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
@@ -37,9 +36,10 @@ from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.identity import Identity, peer_id_of, verify
 from peer.net.addresses import Multiaddr, location_of, parse_address, parse_multiaddr, with_key
 from peer.net.base import LONGEST_LIFE_S, BootstrapFailure, Claims, Member, cancel_tasks
-from peer.net.dht_keys import MAX_PER_KEY, SwarmSize, key_of, number_of_keys
+from peer.net.dht_keys import SwarmSize, key_of
 from peer.net.dht_time import DhtClock
-from peer.net.hivemind_node import STARTUP_TIMEOUT_S, HivemindNode
+from peer.net.hivemind_node import STARTUP_TIMEOUT_S, Credentials, HivemindNode
+from peer.net.lookup import look_up
 from peer.system import files
 from peer.system.tasks import start_service
 from peer.wire.peer_pb2 import Record, SignedRecord
@@ -174,9 +174,6 @@ def _check(record: Record) -> None:
 CLOCK_SLACK_S = 60.0
 
 KNOWN_FILE = "known-peers.txt"
-KEYS_AT_ONCE = 64
-"""Number of concurrent key lookups when reading all records."""
-
 MAX_KNOWN = 32
 MERGE_PEERS = 2
 """Number of known nodes outside the routing table that are contacted periodically to repair network partitions."""
@@ -234,6 +231,7 @@ class Dht:
         announce: Host and port (0 for the node's own port) to advertise instead of this machine's addresses.
         retry_s: Initial delay between reconnection attempts, in seconds.
         clock: Source of DHT time.
+        secret: See `peer.net.network.Endpoint`.
     """
 
     def __init__(
@@ -243,7 +241,9 @@ class Dht:
         announce: tuple[str, int] | None = None,
         retry_s: float = RETRY_S,
         clock: DhtClock | None = None,
+        secret: str | None = "",
     ) -> None:
+        self._secret = secret
         self._home = home
         self._bootstraps = [parse_multiaddr(text) for text in bootstraps]
         self.port = 0
@@ -268,7 +268,11 @@ class Dht:
             Unreachable: If p2pd does not start.
         """
         self.port, self._listen = port, listen
-        self._key = Identity.load(self._home).dht_key()
+        identity = Identity.load(self._home)
+        self._key = identity.dht_key()
+        self._credentials = Credentials(
+            identity.peer_id, self._secret, frozenset(each.key for each in self._bootstraps)
+        )
         self._known = read_known(self._home / KNOWN_FILE)
         await self._start_node()
         self._tasks = [start_service(self._watch()), start_service(self._sync_clock_forever())]
@@ -292,31 +296,19 @@ class Dht:
         missing = [each for each in self._bootstraps if each.key not in neighbors]
         return tuple(BootstrapFailure(str(each), node.wrong_keys.get(each)) for each in missing)
 
+    @property
+    def bootstrap_ids(self) -> Collection[str]:
+        """The peer ids of the bootstrap nodes that have answered."""
+        return list(self._node.bootstrap_ids.values()) if self._node else []
+
     def swarm_size(self, run_id: str) -> SwarmSize:
         """Return the number of live peers in a run, as estimated by `members`."""
         return self._sizes[run_id]
 
-    async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
-        """Return a run's valid records from a few randomly chosen DHT keys, or from all keys if `everyone` is set.
-
-        If the lookup times out, this method returns an empty list instead of raising an exception.
-        """
-        swarm, found, is_done = self._sizes[run_id], list[Member](), False
-        while not is_done:
-            # In a small swarm, all replicas are read because a single node may be missing some records.
-            thorough = swarm.is_counted
-            if not (read := await self._read(run_id, swarm.next_keys(self._random), thorough)):
-                break
-            swarm.record_read([record for records in read for record in records], len(read), self.now())
-            shuffled = [self._random.sample(records, len(records)) for records in read]
-            found = [each for records in shuffled for each in heapq.nlargest(MAX_PER_KEY, records, swarm.is_member)]
-            is_done = thorough if swarm.is_counted else bool(found)
-        if everyone and found:
-            # Read additional keys, because some peers may have a larger estimate of the swarm size.
-            keys, found = range(number_of_keys(2 * swarm.size)), []
-            for at in keys[::KEYS_AT_ONCE]:
-                read = await self._read(run_id, keys[at : at + KEYS_AT_ONCE], thorough=swarm.is_counted)
-                found += [record for records in read for record in records]
+    async def members(self, run_id: str, everyone: bool = False, including: Collection[str] = ()) -> list[Member]:
+        """Return a run's valid records, as described in `Network.members`. A lookup that times out finds nothing."""
+        read_keys = functools.partial(self._read, run_id)
+        found = await look_up(read_keys, self._sizes[run_id], self._random, self.now, everyone, including)
         # p2pd does not propagate addresses that it considers unreachable, such as some private addresses.
         nodes = [record.node for record in found if record.addresses and record.node]
         nodes = self._random.sample(nodes, min(MAX_KNOWN // 4, len(nodes)))
@@ -364,7 +356,7 @@ class Dht:
             # This timeout is needed because hivemind's timeout covers only part of the startup sequence.
             async with asyncio.timeout(STARTUP_TIMEOUT_S):
                 node = await HivemindNode.start(
-                    self._key, self.port, self._announce, value_key, self._clock, self._listen
+                    self._key, self.port, self._announce, value_key, self._clock, self._listen, self._credentials
                 )
         except TimeoutError:
             raise Unreachable(f"p2pd did not start on this machine within {STARTUP_TIMEOUT_S:g} s; try again") from None

@@ -62,7 +62,16 @@ def number_of_keys(swarm_size: float) -> int:
 
 def key_of(peer_id: str, swarm_size: float) -> int:
     """Return the index of the DHT key under which a peer's record is stored."""
-    return int.from_bytes(hashlib.sha256(peer_id.encode()).digest()[:4], "little") % number_of_keys(swarm_size)
+    return _hash(peer_id) % number_of_keys(swarm_size)
+
+
+def key_distance(peer_id: str, center: int) -> int:
+    """Return a peer's distance from a random 32-bit number. The nearest peers share a few keys."""
+    return int(f"{_hash(peer_id) ^ center:032b}"[::-1], 2)
+
+
+def _hash(peer_id: str) -> int:
+    return int.from_bytes(hashlib.sha256(peer_id.encode()).digest()[:4], "little")
 
 
 class SwarmSize:

@@ -1,9 +1,13 @@
 """A shared clock that keeps DHT nodes synchronized even if their system clocks differ.
 
 Record expiry times are absolute Unix timestamps, so all nodes that store or read records must agree on the current
-time. A node reads its machine's clock once, at startup. The node then adopts the time of its first neighbor. From then
-on, the node follows the median of its neighbors' times, so it can tolerate a minority of incorrect clocks. If a node
-has only one neighbor, it chooses at random between its own time and the neighbor's time.
+time.
+
+A node reads its machine's clock once, at startup, and then adopts the time of its first *source*. From then on, it
+follows the median of its sources, so it can tolerate a minority of incorrect clocks. If a node has only one source, it
+chooses at random between the two times.
+
+The sources are the node's bootstrap nodes, and the neighbors that prove that they have the run's join link.
 """
 
 from __future__ import annotations
@@ -55,6 +59,7 @@ class DhtClock:
         self._offset_s = wall() - monotonic()
         self._neighbor_offsets_s: dict[str, float] = {}
         self._fresh: set[str] = set()
+        self._asked: set[str] = set()
         self._refresh_s = monotonic() + REFRESH_S
 
     def now(self) -> float:
@@ -64,26 +69,31 @@ class DhtClock:
     def due_neighbors(self, neighbors: Collection[str]) -> list[str]:
         """Return the neighbors whose time should be queried.
 
-        New neighbors are queried immediately. All neighbors are queried again every `REFRESH_S` seconds and whenever
-        the clock is adjusted.
+        New neighbors are queried immediately, until there are enough sources. Known ones are queried again every
+        `REFRESH_S` seconds and whenever the clock is adjusted, beginning with the sources.
         """
         if self._monotonic() > self._refresh_s:
             self._fresh, self._refresh_s = set(), self._monotonic() + REFRESH_S
         self._fresh &= set(neighbors)
-        self._neighbor_offsets_s = {
+        self._asked &= set(neighbors)
+        sources = self._neighbor_offsets_s = {
             key: offset_s for key, offset_s in self._neighbor_offsets_s.items() if key in neighbors
         }
-        return [key for key in neighbors if key not in self._fresh][: MAX_TIME_SOURCES - len(self._fresh)]
+        new = [key for key in neighbors if key not in self._asked][: MAX_TIME_SOURCES - len(sources)]
+        known = [*sources, *(key for key in neighbors if key in self._asked and key not in sources)]
+        return [*new, *(key for key in known[:MAX_TIME_SOURCES] if key not in self._fresh)]
 
-    def record_time(self, neighbor: str, time_s: float) -> None:
-        """Record the current time of a neighbor, given as a Unix timestamp."""
+    def record_time(self, neighbor: str, time_s: float | None) -> None:
+        """Record the current time of a neighbor as a Unix timestamp, or None if the neighbor is not a source."""
         self._fresh.add(neighbor)
-        if math.isfinite(time_s):
-            self._neighbor_offsets_s[neighbor] = time_s - self._monotonic()
+        self._asked.add(neighbor)
+        sources = self._neighbor_offsets_s
+        if time_s is not None and math.isfinite(time_s) and (neighbor in sources or len(sources) < MAX_TIME_SOURCES):
+            sources[neighbor] = time_s - self._monotonic()
 
     def adopt(self, neighbor: str) -> bool:
-        """Adopt the first neighbor's time and return whether the clock was adjusted."""
-        return self._set_offset(self._neighbor_offsets_s.get(neighbor, self._offset_s))
+        """Adopt a neighbor's time if it is the only source so far, and return whether the clock was adjusted."""
+        return set(self._neighbor_offsets_s) == {neighbor} and self._set_offset(self._neighbor_offsets_s[neighbor])
 
     def update(self) -> bool:
         """Adopt the median time of this node and its neighbors, and return whether the clock was adjusted."""

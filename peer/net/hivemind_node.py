@@ -30,6 +30,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from peer.core.access import has_ticket, make_ticket
 from peer.errors import ConfigError, Unreachable
 from peer.net.addresses import Multiaddr, format_transport, parse_multiaddr
 from peer.net.base import cancel_tasks
@@ -261,11 +262,31 @@ async def stop_p2pd(p2p: Any) -> None:
     p2p._terminate()
 
 
+@dataclasses.dataclass(frozen=True)
+class Credentials:
+    """What a node tells about itself in its answer to a ping, and whose time it believes.
+
+    Attributes:
+        peer_id: Id of the peer that runs the node.
+        secret: See `peer.net.network.Endpoint`.
+        bootstraps: Keys of the node's bootstrap nodes.
+    """
+
+    peer_id: str = ""
+    secret: str | None = dataclasses.field(default="", repr=False)
+    bootstraps: frozenset[str] = frozenset()
+
+    def is_time_source(self, key: str, ticket: bytes) -> bool:
+        """Return whether the node with this key and ticket may set the clock."""
+        return key in self.bootstraps or (self.secret is not None and has_ticket(self.secret, key, ticket))
+
+
 class HivemindNode:
     """A running DHT node, created by `start`. The node cannot be used after `stop` is called or p2pd exits.
 
     Attributes:
         wrong_keys: Maps each address at which another node answered the last connection attempt to that node's key.
+        bootstrap_ids: Maps the key of each bootstrap node that has answered to the id of the peer that runs it.
     """
 
     def __init__(self, p2p: Any, dht: Any, port: int, clock: DhtClock, cleanup: AsyncExitStack) -> None:
@@ -275,6 +296,7 @@ class HivemindNode:
         self.pid: int = p2p._child.pid
         self.multiaddrs: tuple[str, ...] = tuple(f"{address}/p2p/{self.key}" for address in p2p._visible_maddrs)
         self.wrong_keys: dict[Multiaddr, str] = {}
+        self.bootstrap_ids: dict[str, str] = {}
         self._p2p = p2p
         self._cleanup = cleanup
         self._dht = dht
@@ -293,6 +315,7 @@ class HivemindNode:
         value_key: ValueKey,
         clock: DhtClock,
         listen: str | None = None,
+        credentials: Credentials | None = None,
     ) -> HivemindNode:
         """Start a node.
 
@@ -303,6 +326,7 @@ class HivemindNode:
             value_key: Validation function. A value is accepted only under the key that this function returns.
             clock: Clock that determines when values expire. The clock is synchronized by `sync_clock`.
             listen: IP address to bind. If None, the node listens on all interfaces.
+            credentials: By default, the node believes all of its neighbors.
 
         Raises:
             ConfigError: If the port is in use.
@@ -329,6 +353,7 @@ class HivemindNode:
                 )
                 for storage in (dht.protocol.storage, dht.protocol.cache):
                     limit_storage(storage)
+                dht.protocol.credentials = credentials or Credentials()
                 return cls(p2p, dht, free, clock, undo.pop_all())
 
     async def wait_for_exit(self, within_s: float) -> bool:
@@ -401,7 +426,10 @@ class HivemindNode:
         except self._failures:
             await protocol.update_routing_table(None, peer, responded=False)
         else:
-            self._clock.record_time(key, answer.dht_time + (time.monotonic() - asked_s) / 2)
+            is_source = protocol.credentials.is_time_source(key, answer.auth.signature)
+            self._clock.record_time(key, answer.dht_time + (time.monotonic() - asked_s) / 2 if is_source else None)
+            if key in protocol.credentials.bootstraps:
+                self.bootstrap_ids[key] = answer.auth.nonce.decode(errors="replace")
 
     def _clear_storage(self) -> None:
         """Remove the values stored before a clock change, because their expiry times could mask newer values."""
@@ -486,6 +514,14 @@ def _limited_protocol(base: Any) -> Any:
             raise ValueError(f"{len(request.keys)} keys were requested; the limit is {MAX_REQUESTED_KEYS}")
         return await base.rpc_find(self, request, context)
 
+    @functools.wraps(base.rpc_ping)
+    async def rpc_ping(self: Any, request: Any, context: Any) -> Any:
+        answer = await base.rpc_ping(self, request, context)
+        # hivemind uses these fields only if it has an authorizer. libp2p authenticates the key of the ticket.
+        answer.auth.signature = make_ticket(self.credentials.secret or "", self.p2p.peer_id.to_base58())
+        answer.auth.nonce = self.credentials.peer_id.encode()
+        return answer
+
     async def call_find(self: Any, peer: Any, keys: Any) -> Any:
         found = await base.call_find(self, peer, keys)
         return found and {key: (_checked_expiry(entry), nearest) for key, (entry, nearest) in found.items()}
@@ -505,9 +541,9 @@ def _limited_protocol(base: Any) -> Any:
             if is_new:
                 self.handover = left_s - (time.monotonic() - began_s), began_s
 
-    limits = {"rpc_find": rpc_find, "call_find": call_find, "update_routing_table": update_routing_table}
+    limits = {each.__name__: each for each in (rpc_find, rpc_ping, call_find, update_routing_table)}
     # Keep the name of the base class, because RPC names are derived from it.
-    return type(base.__name__, (base,), {**limits, "__module__": base.__module__})
+    return type(base.__name__, (base,), {**limits, "credentials": Credentials(), "__module__": base.__module__})
 
 
 def _checked_expiry(entry: Any) -> Any:

@@ -30,11 +30,9 @@ MAX_STREAMS_PER_MINUTE = 600
 The limit is sufficient for training because an exchange takes at least 0.1 s.
 """
 
-FIRST_MESSAGE_TIMEOUT_S, MIN_FIRST_MESSAGE_TIMEOUT_S = 15.0, 2.0
-"""Time to wait for the first message on a stream, in seconds.
-
-The timeout decreases from `FIRST_MESSAGE_TIMEOUT_S` to `MIN_FIRST_MESSAGE_TIMEOUT_S` as more streams are opened.
-"""
+FIRST_MESSAGE_TIMEOUT_S = 15.0
+MAX_SILENT_STREAMS = 128
+"""Time to wait for the first message of a stream in seconds, and the number of streams that may be waiting for it."""
 
 REMEMBERED_PEERS = 1024
 
@@ -84,16 +82,6 @@ class ConnectionLimiter:
     def leave(self, peer_id: str) -> None:
         """Record that a previously admitted stream has been closed."""
         self._open -= Counter([peer_id])
-
-    @property
-    def first_message_timeout_s(self) -> float:
-        """Timeout for the first message of a new stream, in seconds.
-
-        The timeout decreases as more streams are opened.
-        """
-        return max(
-            MIN_FIRST_MESSAGE_TIMEOUT_S, FIRST_MESSAGE_TIMEOUT_S * (1 - self._open.total() / MAX_INCOMING_STREAMS)
-        )
 
     def _recent_streams(self, peer_id: str, now_s: float) -> float:
         recent, then_s = self._recent.get(peer_id, (0.0, now_s))

@@ -43,7 +43,7 @@ from peer.net.addresses import (
 from peer.net.base import cancel_tasks
 from peer.net.grpc_transport import GrpcTransport, OutboundStream
 from peer.net.limits import REMEMBERED_PEERS
-from peer.net.relay import EOF, PACKET_BYTES, PIPE_ERRORS, TOKEN_BYTES, Pipe, RelayServer, splice
+from peer.net.relay import EOF, PACKET_BYTES, PIPE_ERRORS, TICKET_KEY, TOKEN_BYTES, Pipe, RelayServer, splice
 from peer.wire.peer_pb2 import DialBackRequest, DialBackResponse, Invitation, Packet, RegisterRequest
 from peer.wire.peer_pb2_grpc import RelayStub
 
@@ -111,9 +111,11 @@ class RelayConnection:
         channel: gRPC channel to the relay.
         host: The relay's host.
         port: Local port of the connection.
+        metadata: The gRPC metadata of each call.
     """
 
-    def __init__(self, channel: Any, host: str, port: int) -> None:
+    def __init__(self, channel: Any, host: str, port: int, metadata: Any = None) -> None:
+        self._metadata = metadata
         self.stub = RelayStub(channel)
         self._host = host
         self.port = port
@@ -127,7 +129,7 @@ class RelayConnection:
         Raises:
             Unreachable: If the other peer does not connect or the relay closes the connection.
         """
-        self._call = self.stub.Connect()
+        self._call = self.stub.Connect(metadata=self._metadata)
         try:
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
                 await self._call.write(Packet(token=token))
@@ -305,7 +307,8 @@ class NatTraversal:
         own_addresses: The "KEY@host:port" addresses at which this peer can be dialed directly, if any.
     """
 
-    def __init__(self, transport: GrpcTransport, relay: RelayServer) -> None:
+    def __init__(self, transport: GrpcTransport, relay: RelayServer, ticket: bytes = b"") -> None:
+        self._metadata = ((TICKET_KEY, ticket),)
         self.own_addresses: tuple[str, ...] = ()
         self._transport, self._relay = transport, relay
         self._tasks: set[asyncio.Task[None]] = set()
@@ -344,7 +347,7 @@ class NatTraversal:
         channel = await self._transport.connect(observer, ANSWER_TIMEOUT_S)
         try:
             answer: DialBackResponse = await RelayStub(channel).DialBack(
-                DialBackRequest(port=port), timeout=ANSWER_TIMEOUT_S
+                DialBackRequest(port=port), timeout=ANSWER_TIMEOUT_S, metadata=self._metadata
             )
             parse_address(answer.seen)
             return answer
@@ -360,7 +363,7 @@ class NatTraversal:
         """
         connection = await self._open(relay)
         try:
-            async for invitation in connection.stub.Register(RegisterRequest()):
+            async for invitation in connection.stub.Register(RegisterRequest(), metadata=self._metadata):
                 if not registered.done():  # the first message confirms the registration
                     registered.set_result(None)
                 elif not self._answers.locked():
@@ -385,7 +388,7 @@ class NatTraversal:
         arriving = self._relay.expect(token) if own else None
         try:
             invitation = Invitation(peer_id=peer_id, token=token, address=own)
-            answer = await connection.stub.Invite(invitation, timeout=ANSWER_TIMEOUT_S)
+            answer = await connection.stub.Invite(invitation, timeout=ANSWER_TIMEOUT_S, metadata=self._metadata)
             if answer.reason:
                 raise Unreachable(f"the relay {location_of(relay)} refused the invitation: {printable(answer.reason)}")
             if arriving is not None:
@@ -445,7 +448,7 @@ class NatTraversal:
         await connect(own, host, port, ANSWER_TIMEOUT_S)
         pipe = TcpPipe(*await open_streams(own))
         channel = await self._transport.connect(self._forward(public_key, pipe), ANSWER_TIMEOUT_S)
-        return RelayConnection(channel, host, own_port)
+        return RelayConnection(channel, host, own_port, self._metadata)
 
     def _forward(self, public_key: bytes, pipe: Pipe) -> str:
         """Forward one connection from a loopback port to a pipe, and return the port's address."""

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack, suppress
-from dataclasses import KW_ONLY, dataclass, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar
 
+from peer.core.access import has_ticket, make_ticket
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.identity import FILE_NAME, Identity
 from peer.net.addresses import (
@@ -74,6 +75,9 @@ class Endpoint:
             machine.
         listen: IP address to which both ports are bound. If None, the peer listens on all interfaces.
         port_mapping: Whether to request a port mapping (UPnP) if this peer cannot be dialed directly.
+        secret: The secret of the run's join link. Only nodes that have it, and the bootstrap nodes, can set this node's
+            clock or use its relay. It is empty for a run without an organizer, and None for a node that belongs to no
+            run, which relays for everyone but takes the time only from its bootstrap nodes.
     """
 
     is_client: ClassVar[bool] = False
@@ -86,6 +90,7 @@ class Endpoint:
     lan: bool = False
     listen: str | None = None
     port_mapping: bool = True
+    secret: str | None = field(default="", repr=False)
 
 
 class InternetNetwork:
@@ -117,9 +122,11 @@ class InternetNetwork:
         self._announce = (host, outside or None) if announce else None
         self._limits = limits or RateLimits()
         self._transport = GrpcTransport(identity, limits=self._limits)
-        self._dht = Dht(home, bootstraps, (host, dht_outside) if announce else None)
-        self._relay = RelayServer(self._transport, self._limits.relay_bits_per_s)
-        self._traversal = NatTraversal(self._transport, self._relay)
+        self._secret = endpoint.secret or ""
+        self._ticket = make_ticket(self._secret, self.peer_id)
+        self._dht = Dht(home, bootstraps, (host, dht_outside) if announce else None, secret=endpoint.secret)
+        self._relay = RelayServer(self._transport, self._limits.relay_bits_per_s, self._secret)
+        self._traversal = NatTraversal(self._transport, self._relay, self._ticket)
         self._monitor = ReachabilityMonitor(
             self._transport, self._traversal, self._relays, self._announce, endpoint.port_mapping
         )
@@ -227,13 +234,13 @@ class InternetNetwork:
             async with asyncio.timeout(WITHDRAW_TIMEOUT_S):
                 await self._dht.publish(sign_record(gone, self._identity))
 
-    async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
+    async def members(self, run_id: str, everyone: bool = False, including: Collection[str] = ()) -> list[Member]:
         """Return a sample of the run's valid records.
 
         Raises:
             ConfigError: If another daemon uses this peer's key.
         """
-        found = await self._dht.members(run_id, everyone)
+        found = await self._dht.members(run_id, everyone, including)
         for member in found:
             self._check_key(member)
         return found
@@ -287,8 +294,11 @@ class InternetNetwork:
     # ------------------------------------------------------------------ relays
 
     async def _relays(self) -> list[str]:
-        """Return the addresses of reachable peers that act as relays."""
-        return relay_addresses([each for each in await self._dht.members(RELAYS) if each.peer_id != self.peer_id])
+        """Return the addresses of the members and bootstrap nodes that act as relays, or else those of any relays."""
+        relays = [each for each in await self._dht.members(RELAYS) if each.peer_id != self.peer_id]
+        members = [each for each in relays if has_ticket(self._secret, each.peer_id, each.ticket)]
+        bootstraps = [each for each in relays if each.peer_id in self._dht.bootstrap_ids]
+        return relay_addresses([*members, *bootstraps] or relays)
 
     async def _advertise(self) -> None:
         """Advertise this peer as a relay for as long as it is directly reachable by other peers."""
@@ -305,7 +315,7 @@ class InternetNetwork:
                 end_s, node = self.now() + RELAY_LIFE_S, self.bootstraps[0]
                 size = self._dht.swarm_size(RELAYS).size
                 record = Member(RELAYS, self.peer_id, self.addresses, 0, 0, end_s, node=node, swarm_size=size)
-                await self._dht.publish(sign_record(record, self._identity))
+                await self._dht.publish(sign_record(replace(record, ticket=self._ticket), self._identity))
             await asyncio.sleep(RELAY_LIFE_S / 3 if route != "unknown" else 5.0)
 
 

@@ -24,6 +24,7 @@ from urllib.parse import unquote
 import grpc
 import grpc.aio
 
+from peer.core.access import has_ticket
 from peer.errors import Unreachable
 from peer.identity import peer_id_of
 from peer.net.addresses import format_address, parse_address, parse_peer
@@ -34,6 +35,9 @@ from peer.wire.peer_pb2 import DialBackRequest, DialBackResponse, Invitation, In
 
 PACKET_BYTES = 256 << 10
 TOKEN_BYTES = 16
+
+TICKET_KEY = "ticket-bin"
+"""The gRPC metadata key of the caller's ticket (see `peer.core.access`)."""
 
 CONNECT_TIMEOUT_S = 10.0
 """Time, in seconds, to wait for the second peer to join a relayed connection."""
@@ -141,9 +145,11 @@ class RelayServer:
     Args:
         transport: The transport used to dial peers that request a reachability check.
         bits_per_s: Maximum total rate of relayed traffic, in bit/s. If 0, relaying is disabled.
+        secret: The secret for which each call must carry a ticket, or an empty string to serve everyone.
     """
 
-    def __init__(self, transport: GrpcTransport, bits_per_s: float) -> None:
+    def __init__(self, transport: GrpcTransport, bits_per_s: float, secret: str = "") -> None:
+        self._secret = secret
         self.is_open = bits_per_s > 0
         self.relayed_bytes = 0
         self._transport = transport
@@ -298,9 +304,11 @@ class RelayServer:
         await asyncio.sleep(self._bucket.take(size_bytes, asyncio.get_running_loop().time()))
 
     async def _caller(self, context: Any) -> bytes:
-        """Return the caller's authenticated key. Abort if the caller is unauthenticated or has too many open calls."""
+        """Return the caller's authenticated key. Abort if the caller has no ticket or too many open calls."""
         public_key = await caller_key(context)
         peer_id = peer_id_of(public_key)
+        if not has_ticket(self._secret, peer_id, dict(context.invocation_metadata()).get(TICKET_KEY, b"")):
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, "this relay serves only the members of its run")
         if self._calls[peer_id] >= MAX_CALLS_PER_PEER:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"too many open calls (max {MAX_CALLS_PER_PEER})")
         self._calls[peer_id] += 1

@@ -8,15 +8,8 @@ from statistics import fmean, median_low
 
 from peer.core.amendment import Amendment
 from peer.core.state import State
-from peer.core.summary import RoundLimits
 from peer.run import MIN_ROUNDS, Run
 from peer.system import runtime
-
-MIN_STEP_S = 0.001
-"""Assumed minimum duration of an inner step, in seconds.
-
-If rounds are measured in steps, this value limits how many rounds a peer can plausibly complete in a given time.
-"""
 
 MAX_LATE_ROUNDS = 4
 """Maximum delay that the clock compensates for, in rounds.
@@ -52,7 +45,7 @@ class RoundClock:
 
     def __init__(self, run: Run, state: State, now: Callable[[], float] | None = None) -> None:
         self.now = now or runtime.monotonic
-        self.limits = RoundLimits(run.exchange.max_lag, run.round_seconds or MIN_STEP_S * (run.inner_steps or 1))
+        self.limits = run.limits
         self.amendment = Amendment()
         self.others_per_s = self.step_s = 0.0
         self.step_work = 0

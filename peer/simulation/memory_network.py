@@ -10,12 +10,13 @@ import asyncio
 import contextvars
 import math
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from peer.errors import PeerError, Unreachable
 from peer.net.base import BootstrapFailure, Member, Reachability, Serve, Stream
-from peer.net.dht_keys import SwarmSize
+from peer.net.dht_keys import SwarmSize, key_of
+from peer.net.lookup import look_up
 from peer.system import runtime
 from peer.wire.peer_pb2 import Message
 
@@ -39,10 +40,15 @@ class MemoryHub:
         now: Returns the hub's Unix time, which determines when records expire.
         counts_headers: If False, only the weights in a message use bandwidth and count as traffic. A tiny model then
             behaves like a large one, for which offers, acknowledgments and records are negligible.
+        uses_keys: If True, a lookup reads a few keys and estimates the swarm's size, as in the real DHT. Otherwise, it
+            finds all records.
     """
 
-    def __init__(self, now: Callable[[], float] = runtime.time, counts_headers: bool = True) -> None:
+    def __init__(
+        self, now: Callable[[], float] = runtime.time, counts_headers: bool = True, uses_keys: bool = False
+    ) -> None:
         self.now = now
+        self.uses_keys = uses_keys
         self._counts_headers = counts_headers
         self.records: dict[tuple[str, str], Member] = {}
         self.signed: dict[bytes, Member] = {}
@@ -173,6 +179,8 @@ class MemoryNetwork:
     def swarm_size(self, run_id: str) -> SwarmSize:
         """Return the number of peers on the hub."""
         size = self._sizes[run_id]
+        if self._hub.uses_keys:
+            return size
         records = (record for (run, _), record in self._hub.records.items() if run == run_id)
         size.size = self._hub.swarm_size or max(1, sum(map(size.is_member, records)))
         return size
@@ -181,8 +189,20 @@ class MemoryNetwork:
         """Return the record that was published with these bytes."""
         return self._hub.signed.get(signed)
 
-    async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
-        """Return the run's unexpired records."""
+    async def members(self, run_id: str, everyone: bool = False, including: Collection[str] = ()) -> list[Member]:
+        """Return the run's unexpired records, or some of them if the hub uses keys."""
+
+        async def read_keys(keys: Sequence[int], thorough: bool) -> list[list[Member]]:
+            stored = defaultdict[int, list[Member]](list)
+            for record in self._visible_records(run_id):
+                stored[key_of(record.peer_id, record.swarm_size)].append(record)
+            return [stored[key] for key in keys]
+
+        if self._hub.uses_keys:
+            return await look_up(read_keys, self._sizes[run_id], runtime.rng(), self.now, everyone, including)
+        return self._visible_records(run_id)
+
+    def _visible_records(self, run_id: str) -> list[Member]:
         hub = self._hub
         found = [
             record if hub.connected(self._peer_id, peer_id) else hub.records_before_partition.get((run, peer_id))

@@ -12,6 +12,7 @@ from peer.core.member import Member
 
 MAX_REJECTED = 1024
 MAX_BACKOFF_S = 86_400.0
+FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 60.0
 
 
 def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Member]:
@@ -37,26 +38,38 @@ def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Me
     return sorted(donors, key=rank)
 
 
-class Rejections:
-    """The donors whose states have been rejected. The backoff limits the downloads that a false summary can cause."""
+class Backoff:
+    """Limits the downloads of one model that a false summary or a failing donor can cause.
+
+    Attributes:
+        next_s: The time before which no donor is searched for during training.
+    """
 
     def __init__(self) -> None:
-        self._known = FIFOCache[str, tuple[int, float]](MAX_REJECTED)  # number of rejections, end of the backoff
+        self.next_s = 0.0
+        self._pause_s = FIRST_PAUSE_S
+        self._rejected = FIFOCache[str, tuple[int, float]](MAX_REJECTED)  # number of rejections, end of the backoff
 
     def count(self, donor: str) -> int:
         """Return how often a donor's state has been rejected."""
-        return self._known.get(donor, (0, 0.0))[0]
+        return self._rejected.get(donor, (0, 0.0))[0]
 
     def is_resting(self, donor: str, now_s: float) -> bool:
         """Return whether a donor's backoff is still in effect."""
-        return donor in self._known and now_s < self._known[donor][1]
+        return donor in self._rejected and now_s < self._rejected[donor][1]
 
-    def add(self, donors: Iterable[str], now_s: float, first_backoff_s: float) -> None:
+    def reject(self, donors: Iterable[str], now_s: float, first_backoff_s: float) -> None:
         """Record a rejection. The backoff doubles with each one."""
         for donor in donors:
             count = self.count(donor)
-            self._known[donor] = count + 1, now_s + min(first_backoff_s * 2 ** min(count, 30), MAX_BACKOFF_S)
+            self._rejected[donor] = count + 1, now_s + min(first_backoff_s * 2 ** min(count, 30), MAX_BACKOFF_S)
 
-    def clear(self) -> None:
-        """Forget all rejections."""
-        self._known.clear()
+    def take_pause(self) -> float:
+        """Return the delay until the next search, in seconds. It doubles with each call until `reset_pause`."""
+        pause_s = self._pause_s
+        self._pause_s = min(2 * pause_s, MAX_PAUSE_S)
+        return pause_s
+
+    def reset_pause(self) -> None:
+        """Record that no search is needed anymore."""
+        self._pause_s = FIRST_PAUSE_S

@@ -209,7 +209,7 @@ class Download:
         # The stored blocks and the other donors were chosen for the model that the summary describes.
         if header.generation != donor.summary.generation:
             raise ProtocolError("rollback", "the donor's weights do not match the rollback that it has reported")
-        if not header.init_hash.startswith(donor.summary.init_hash):
+        if header.init_hash[:16] != donor.summary.init_hash:
             raise ProtocolError("init-hash", "the donor's initial weights are not the ones that it has reported")
 
 

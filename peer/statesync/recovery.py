@@ -1,6 +1,14 @@
-"""Selection of the state from which a peer continues after its weights have become non-finite."""
+"""Continue from an earlier state after a peer's weights have become non-finite."""
 
 from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from peer.errors import ConfigError
+from peer.optim.outer import reset_to_anchor
+from peer.statesync.resume import CheckpointLoader
+from peer.storage import checkpoint
 
 
 class RecoveryPolicy:
@@ -25,3 +33,44 @@ class RecoveryPolicy:
             self._failures = 0
         self._failures, self._failed_round = self._failures + 1, max(round, self._failed_round)
         return self.SOURCES[self._failures - 1 :]
+
+
+class Recovery:
+    """Replaces non-finite weights with the anchor, a checkpoint or a donor's state.
+
+    Args:
+        loader: Loads the local states.
+        catch_up: Function that looks for a donor, and returns whether its state was adopted.
+    """
+
+    def __init__(self, loader: CheckpointLoader, catch_up: Callable[[], Awaitable[bool]]) -> None:
+        self._loader = loader
+        self._catch_up = catch_up
+        self._policy = RecoveryPolicy()
+
+    async def recover(self) -> None:
+        """Continue from the first source that has finite weights.
+
+        Raises:
+            ConfigError: If training has diverged again after recovering from each source.
+        """
+        loader = self._loader
+        own = loader.replica.state
+        why = f"the weights or the loss became non-finite after round {own.round}"
+        for source in self._policy.record_failure(own.round):
+            state = None
+            if source == "anchor":
+                state = reset_to_anchor(own)
+            elif source != "donor":
+                with suppress(ConfigError):
+                    state = await loader.read(source, own.generation)
+            elif await self._catch_up():
+                return
+            if state is not None and state.is_finite:
+                await loader.restore(state, "anchor" if source == "anchor" else "checkpoint", "non-finite", why)
+                return
+        advice = f"; list the available checkpoints with: peer checkpoints{loader.home.option}"
+        raise ConfigError(
+            f"training diverged again after restoring an earlier state: {why}. Check the data and the hardware, try "
+            f"float32, or lower the learning rate{advice if checkpoint.newest(loader.home.path) else ''}"
+        )

@@ -1,10 +1,11 @@
 """The rule by which a peer gives up its weights and its round for those of other peers.
 
-1. **The swarm's model is that of its median peer.** Every peer with trained weights has one vote, and peers that can
-   average with each other hold the same model (`find_groups`). A minority cannot move a median, so nothing that it
-   reports is ever downloaded. If the vote is tied, as between two friends, both sides are candidates.
+1. **The candidate is the model of the median peer.** Peers that can average with each other hold the same model
+   (`find_groups`). A minority cannot move a median, so nothing that it reports is ever downloaded. If the vote is tied,
+   as between two friends, both sides are candidates.
 2. **That model is adopted only if it is no worse** on data that its donors cannot know (`decide_replacement`). The
-   round and the token count are the median of its holders.
+   round and the token count are the median of its holders. Only a majority of all members (`peer.membership.quorum`)
+   gets the benefit of the doubt.
 
 The one exception is a rollback, which the organizer has signed. The download itself is checked against the other
 holders (`peer.statesync.witnesses`).
@@ -18,8 +19,9 @@ from statistics import median_high, median_low
 from typing import Any, Literal, NamedTuple
 
 from peer.core.fingerprint import MAX_DISTANCE, Projection
-from peer.core.summary import CLEAR_MARGIN, RoundLimits, StateSummary, check_partner, have_different_inits, outclasses
+from peer.core.summary import CLEAR_MARGIN, RoundLimits, Stage, StateSummary, check_partner, outclasses
 from peer.core.validation import with_margin
+from peer.membership.quorum import Quorum, find_majority
 
 NOISE_MARGIN = 0.02
 """Relative difference in loss that proves nothing."""
@@ -34,7 +36,8 @@ class SwarmView:
 
     Attributes:
         own: This peer's state.
-        others: The unverified summaries of the other peers, or of a random sample of them, keyed by peer id.
+        others: The unverified summaries of the voters that are online, keyed by peer id.
+        quorum: All members, including those that are not.
         limits: Determines which rounds are close enough for averaging.
         progress: Function that returns the completed fraction of the run at a round and a token count.
         generation: Generation of the organizer's latest rollback, or 0 if there is none.
@@ -45,6 +48,7 @@ class SwarmView:
 
     own: StateSummary
     others: Mapping[str, StateSummary]
+    quorum: Quorum
     limits: RoundLimits
     progress: Callable[[int, int], float]
     generation: int = 0
@@ -68,13 +72,15 @@ class Group(NamedTuple):
     Attributes:
         holders: Their peer ids.
         summary: A holder's summary, with the median round and token count.
-        is_majority: Whether they outnumber all other voters together with this peer.
+        is_majority: Whether they are a majority of all members.
+        has_quorum: Whether they would be a majority together with this peer.
         is_tied: Whether the vote is tied between their model and that of this peer.
     """
 
     holders: frozenset[str]
     summary: StateSummary
     is_majority: bool
+    has_quorum: bool = True
     is_tied: bool = False
 
 
@@ -107,9 +113,9 @@ def find_groups(view: SwarmView) -> list[Group]:
     """Return the groups whose model may replace this peer's: none in a healthy swarm, and two only in a tie."""
     own = view.own
     voters = _find_voters(view)
-    if holders := find_final_holders(view):
+    if holders := _find_final_holders(view, voters):
         is_own = median_low(own.distance(voters[each], view.origin) for each in holders) <= MAX_DISTANCE
-        return [] if is_own and not view.needs_state else [_group(holders, voters, is_final=True)]
+        return [] if is_own and not view.needs_state else [_group(view, holders, Stage.FINAL)]
     if not voters:
         return []
     is_peer = own.generation == view.generation and all(each.weights == own.weights for each in voters.values())
@@ -125,29 +131,25 @@ def find_groups(view: SwarmView) -> list[Group]:
         is_new = not any(each.holders.intersection(holders) for each in groups)
         has_conceded = is_tied and outclasses(own.validation, center.validation)
         if holders and is_new and not has_conceded:
-            groups.append(_group(holders, voters)._replace(is_tied=is_tied))
+            groups.append(_group(view, holders, Stage.DONE)._replace(is_tied=is_tied))
     return groups
 
 
-def find_final_holders(view: SwarmView) -> list[str]:
-    """Return the ids of the peers that hold the swarm's final model, which are most of the voters or none.
+def _find_final_holders(view: SwarmView, voters: Mapping[str, StateSummary]) -> list[str]:
+    """Return the ids of the voters that hold one final model, if they are most of those that are online.
 
     Averaging cannot merge a model into a final one, so these peers are compared by their fingerprints. A model that is
     final before the end of the run concerns only a peer whose loop has ended too.
     """
-    voters = _find_voters(view)
-    final = {
-        peer_id: other.fingerprint
-        for peer_id, other in voters.items()
-        if other.is_final and other.fingerprint and (view.own.is_done or view.progress(other.round, other.tokens) >= 1)
-    }
-    majority = (len(voters) + view.own.is_final) // 2 + 1
-    # At least one of these centers belongs to any majority.
-    for center in list(final.values())[majority - 1 :]:
-        holders = [peer_id for peer_id, each in final.items() if center.distance(each, view.origin) <= MAX_DISTANCE]
-        if len(holders) >= majority:
-            return holders
-    return []
+
+    def is_final(other: StateSummary) -> bool:
+        return other.is_final and (view.own.is_done or view.progress(other.round, other.tokens) >= 1)
+
+    ballots = {peer_id: each if is_final(each) else None for peer_id, each in voters.items()}
+    if view.own.is_final:
+        ballots[""] = None  # A final model is not given up in a tie.
+    vote = find_majority(ballots, lambda one, other: one.distance(other, view.origin) <= MAX_DISTANCE)
+    return sorted(vote.holders) if vote.is_majority else []
 
 
 def _find_voters(view: SwarmView) -> dict[str, StateSummary]:
@@ -155,8 +157,10 @@ def _find_voters(view: SwarmView) -> dict[str, StateSummary]:
     known = {peer_id: each for peer_id, each in view.others.items() if each.generation <= view.generation}
     voters = {peer_id: each for peer_id, each in known.items() if each.weights == "trained"} or known
     current = {peer_id: each for peer_id, each in voters.items() if each.generation == view.generation}
-    # No loss can verify a rollback, so only the organizer speaks for it until most peers have followed.
-    if 2 * len(current) <= len(voters) and (view.rollback_donor in current or view.own.weights == "trained"):
+    # No loss can verify a rollback, so only the organizer speaks for it until most members have followed.
+    followers = {name for name, each in view.quorum.voters.items() if each.summary.generation == view.generation}
+    is_followed = not view.generation or view.quorum.count({*followers, *current}, own=None).is_majority
+    if not is_followed and (view.rollback_donor in current or view.own.weights == "trained"):
         return {peer_id: each for peer_id, each in current.items() if peer_id == view.rollback_donor}
     return current
 
@@ -172,12 +176,20 @@ def _median_summary(view: SwarmView, votes: list[StateSummary], median: Callable
     return replace(votes[0], round=round, validation=validation)
 
 
-def _group(holders: list[str], voters: Mapping[str, StateSummary], is_final: bool = False) -> Group:
-    summaries = [voters[each] for each in holders]
-    round = median_low(each.round for each in summaries)
-    tokens = median_low(each.tokens for each in summaries)
-    summary = replace(summaries[0], round=round, tokens=tokens, is_final=is_final)
-    return Group(frozenset(holders), summary, 2 * len(holders) > len(voters) + 1)
+def _group(view: SwarmView, holders: list[str], max_stage: Stage) -> Group:
+    summaries = [view.others[each] for each in holders]
+    stage = min(max_stage, median_low(each.stage for each in summaries))
+    summary = replace(
+        summaries[0],
+        round=median_low(each.round for each in summaries),
+        tokens=median_low(each.tokens for each in summaries),
+        is_done=stage >= Stage.DONE,
+        is_final=stage is Stage.FINAL,
+    )
+    # A member that has left a final model behind still votes for it.
+    finished = view.quorum.find_holders(lambda each: each.is_final and each.has_same_model(summary, view.origin))
+    without_own, with_own = (view.quorum.count({*holders, *finished}, own).is_majority for own in (False, True))
+    return Group(frozenset(holders), summary, without_own, with_own)
 
 
 # ------------------------------------------------------------------ the measurement
@@ -215,11 +227,11 @@ def decide_replacement(view: SwarmView, group: Group, losses: Losses | None) -> 
         return Decision("keep", "unproven", f"no majority confirms that the run is nearly over, and {evidence}")
     if view.needs_state:
         return Decision("replace", "untrained", "this peer had no trained weights")
-    if theirs.is_final:
+    if theirs.is_final and group.has_quorum:
         return Decision("replace", "final", "most peers have ended on this model")
-    if losses is None or losses.donor <= losses.own or have_different_inits(own, theirs):
+    if losses is None or losses.donor <= losses.own or own.init_hash != theirs.init_hash:
         return Decision("replace", "no-worse", evidence)
-    if view.limits.are_near(own.round, theirs.round):
+    if theirs.is_final or view.limits.are_near(own.round, theirs.round):
         return Decision("keep", "worse", evidence)
     return Decision("rejoin", "similar", evidence)
 

@@ -13,6 +13,7 @@ from peer.core.state import State, is_statistic
 from peer.core.summary import CLEAR_MARGIN
 from peer.core.validation import ValidationMonitor, with_margin
 from peer.errors import OutOfMemory
+from peer.membership.quorum import Quorum
 from peer.replica.checkpointer import Checkpointer
 from peer.replica.validator import Validator
 from peer.statesync.replacement import Decision, Group, Losses, SwarmView, decide_replacement
@@ -64,13 +65,14 @@ class StateReplacer:
         if self.checkpoints is not None:
             self.checkpoints.save_in_background(self.replica.capture())
 
-    def view(self, members: Sequence[Member] = (), has_vote: bool = True) -> SwarmView:
-        """Build the input to the replacement rule from the state summaries of this peer and of `members`."""
+    def view(self, voters: Sequence[Member] = (), quorum: Quorum | None = None, has_vote: bool = True) -> SwarmView:
+        """Build the input to the replacement rule from the state summaries of this peer and of `voters`."""
         own, clock = self.replica.summary, self.replica.clock
         order = clock.amendment.rollback
         return SwarmView(
             own=own,
-            others={member.peer_id: member.summary for member in members},
+            others={member.peer_id: member.summary for member in voters},
+            quorum=quorum or Quorum(),
             limits=clock.limits,
             progress=clock.progress_at,
             generation=max(own.generation, clock.amendment.generation),

@@ -24,12 +24,11 @@ from peer.core.access import make_ticket
 from peer.core.liveness import is_fresh
 from peer.core.version import PROTOCOL, Version, describe_unknown_format
 from peer.errors import ConfigError, ProtocolError, Refusal, Unreachable
-from peer.identity import SIGNATURE_BYTES
 from peer.membership.member_list import require_compatible
 from peer.net.base import IncomingStream, Member, Network, open_request, refuse
 from peer.net.join_link import JoinLink
 from peer.net.proxy import describe_proxy
-from peer.run import RESTRICTED, FetchFile, Run
+from peer.run import RESTRICTED, SIGNED_START_BYTES, FetchFile, Run
 from peer.statesync.transfer import IDLE_TIMEOUT_S, check_request, receive_fragments
 from peer.system import runtime, toml
 from peer.system.files import check_bounds
@@ -205,7 +204,7 @@ async def _fetch_from(fetch: FetchFile, run_id: str, kind: type[RunT], folder: P
             f"this version of peerloom computes id {run.run_id} for run {run_id}; install the same version as its peers"
         )
     if run.organizer:
-        run = replace(run, signature=(await fetch(SIGNATURE, SIGNATURE_BYTES)).hex())
+        run = replace(run, signature=(await fetch(SIGNATURE, SIGNED_START_BYTES)).hex())
     if not run.signature_valid:
         raise ProtocolError("identity", "the run is not signed by the organizer named in its definition")
     return run

@@ -10,15 +10,16 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from statistics import median_low
+from statistics import median_high, median_low
 from typing import NamedTuple
 
 from peer.core.fingerprint import SIZE, Projection, parse_projection
 from peer.core.member import Member
 from peer.errors import ProtocolError, Unreachable
 from peer.membership.member_list import MemberList
+from peer.membership.quorum import count_votes
 from peer.replica.projection import project_weights
 from peer.statesync.blocks import BlockLayout, BlockValues
 from peer.statesync.state_file import StateFile
@@ -70,19 +71,22 @@ def sketch_blocks(layout: BlockLayout, read: Callable[[int], BlockValues], reque
     return Sketch(*totals)
 
 
-def is_outlier(sketch: Sketch, witnesses: Sequence[Sketch]) -> bool:
-    """Return whether a donor's blocks lie far outside the majority of the donor and its witnesses.
+def find_supporters(sketch: Sketch, witnesses: Mapping[str, Sketch]) -> dict[str, bool]:
+    """Return whether each witness is about as close to a donor's blocks as most of them are to each other.
 
     The swarm keeps training while blocks are in transit, so they may also differ by the distance from the weights to
     their anchor, which is how far the model has recently moved.
     """
-    everyone = [sketch, *witnesses]
+    everyone = [sketch, *witnesses.values()]
     slack = median_low(ROUNDING * math.hypot(*each.weights) + math.dist(*each) for each in everyone)
+    limits = []
     for points in ([each.weights for each in everyone], [each.anchor for each in everyone]):
-        radii = [sorted(math.dist(point, other) for other in points)[len(points) // 2] for point in points]
-        if radii[0] > MAX_RATIO * min(radii) + slack:
-            return True
-    return False
+        radius = min(median_high(math.dist(point, other) for other in points) for point in points)
+        limits.append(MAX_RATIO * radius + slack)
+    return {
+        name: all(math.dist(own, theirs) <= limit for own, theirs, limit in zip(sketch, each, limits, strict=True))
+        for name, each in witnesses.items()
+    }
 
 
 class Witnesses:
@@ -94,7 +98,7 @@ class Witnesses:
 
     Attributes:
         outliers: Ids of the donors whose blocks have been discarded.
-        is_confirmed: Whether `MIN_WITNESSES` have answered for every block that has been checked and kept.
+        is_confirmed: Whether most witnesses have supported every block that has been checked and kept.
     """
 
     def __init__(self, members: MemberList, holders: Sequence[Member]) -> None:
@@ -131,12 +135,16 @@ class Witnesses:
         )
         asked = [each for each in self._holders if each.peer_id != donor][:MAX_WITNESSES]
         answers = await asyncio.gather(*(self._ask(each, request) for each in asked if len(asked) >= MIN_WITNESSES))
-        sketches = [each for each in answers if each is not None]
-        if len(sketches) < MIN_WITNESSES:
-            self.is_confirmed = False
-        elif is_outlier(await asyncio.to_thread(sketch_blocks, layout, file.read, request), sketches):
+        sketches = {each.peer_id: answer for each, answer in zip(asked, answers, strict=False) if answer is not None}
+        ballots = {donor: True}
+        if len(sketches) >= MIN_WITNESSES:
+            ballots |= find_supporters(await asyncio.to_thread(sketch_blocks, layout, file.read, request), sketches)
+        # Those who answer can reject blocks, but only a majority of all that were asked can confirm them.
+        if not count_votes(ballots).is_majority:
             self.outliers.add(donor)
             file.discard(blocks)
+        elif not count_votes({**dict.fromkeys(each.peer_id for each in asked), **ballots}).is_majority:
+            self.is_confirmed = False
         # A block may have been discarded and downloaded again in the meantime.
         file.mark_checked([index for index in blocks if file.sources.get(index) is sources.get(index)])
 

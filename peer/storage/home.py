@@ -75,6 +75,7 @@ class Home:
         self.path = files.expand_user(path)
         self.identity_key = self.path / "identity.key"
         self.invited = self.path / "invited"  # exists if the identity is that of an invitation
+        self.joined = self.path / "joined"  # see `expect_history`
         self.checkpoints = self.path / "checkpoints"
         self.events = self.path / "events.jsonl"
         self.config = self.path / "config.toml"
@@ -142,6 +143,11 @@ class Home:
     def is_restored(self) -> bool:
         """Whether the folder has an organizer key, but no record of a run that the key has signed."""
         return self.organizer_key.exists() and not any(self.path.glob(self.amendment("*").name))
+
+    def expect_history(self) -> None:
+        """Record that this home's run was started elsewhere, so that its peer does not start from round 0 alone."""
+        with self.checked_access():
+            self.joined.touch()
 
     def create(self) -> None:
         """Create the directory and make it accessible only to its owner.

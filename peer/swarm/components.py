@@ -10,7 +10,10 @@ from peer.monitoring.event_log import EventLog
 from peer.replica.checkpointer import Checkpointer
 from peer.replica.validator import Validator
 from peer.run import Run
+from peer.statesync.recovery import Recovery
 from peer.statesync.replacer import StateReplacer
+from peer.statesync.resume import CheckpointLoader
+from peer.statesync.rollback import RollbackFollower
 from peer.statesync.server import StateServer
 from peer.statesync.sync import StateSync
 from peer.storage.home import Home
@@ -33,6 +36,9 @@ class Components:
         self.state_server = StateServer(replica, members, home.path)
         self.replacer = StateReplacer(validator, self.checkpoints)
         self.sync = StateSync(members, self.replacer, home, events, self.averager.suspend)
+        self.loader = CheckpointLoader(self.replacer, home, events, self.averager.suspend)
+        self.recovery = Recovery(self.loader, self.sync.catch_up)
+        self.rollback = RollbackFollower(self.loader)
         self.ending = Ending(
             members, validator, self.averager, lambda: bool(self.state_server.readers) or self.sync.is_busy
         )

@@ -55,6 +55,8 @@ class SwarmConfig:
         relay: Whether to relay traffic for peers behind NAT.
         serve: Whether to keep serving the model after the run has ended.
         checkpoint: Checkpoint to resume from, such as "best". Defaults to the latest checkpoint.
+        start_over: Whether to start from round 0 if no member is online. By default, a peer that has joined with a link
+            or has been restored from its keys waits for the swarm's model.
         yield_gpu: Whether to pause training while another program uses the model's GPU.
     """
 
@@ -82,6 +84,7 @@ class SwarmConfig:
     relay: bool = True
     serve: bool = False
     checkpoint: str | None = None
+    start_over: bool = False
     yield_gpu: bool = False
 
     @classmethod

@@ -17,8 +17,9 @@ from peer.core.liveness import is_fresh
 from peer.core.member import Member
 from peer.core.summary import StateSummary
 from peer.membership.member_list import MemberList
+from peer.membership.quorum import Quorum
 from peer.replica.validator import Validator
-from peer.swarm.verdict import Outcome, Quorum, Verdict
+from peer.swarm.verdict import Outcome, Verdict, has_agreed, judge
 from peer.system import runtime
 from peer.system.progress import activity
 from peer.units import duration
@@ -42,7 +43,7 @@ logger = logging.getLogger(__name__)
 
 
 class Ending:
-    """Keeps a peer's quorum, runs its final averaging, and gives its verdict.
+    """Runs a peer's final averaging, and gives its verdict.
 
     Args:
         members: The member list.
@@ -59,7 +60,7 @@ class Ending:
         self._replica = validator.replica
         self._averager = averager
         self._is_transferring = is_transferring
-        self._quorum = Quorum()
+        self._quorum = members.quorum  # It stops following the member list once it has confirmed the model.
         self._replica.state_hooks.append(lambda: {QUORUM_KEY: self._quorum.state_dict()})
 
     @property
@@ -70,7 +71,7 @@ class Ending:
             detail = "the organizer has rolled the run back, but no peer has sent these weights; join again later"
             return Verdict(Outcome.UNCONFIRMED, detail)
         if status.is_final:
-            return self._quorum.judge(self._replica.summary, status.origin)
+            return judge(self._quorum, self._replica.summary, status.origin)
         if status.is_done:
             detail = "this peer left before the final averaging was complete, so its model may differ from that of the "
             outcome = Outcome.UNCONFIRMED if status.has_run_ended else Outcome.UNFINISHED
@@ -78,32 +79,32 @@ class Ending:
         return Verdict(Outcome.UNFINISHED, "this peer left before the end of the run")
 
     @property
-    def is_settled(self) -> bool:
+    def is_confirmed(self) -> bool:
         """Whether other peers have confirmed this peer's model. Peers that appear later no longer change that."""
-        return bool(self._quorum.voters) and self.verdict.is_one_model
+        return bool(self._quorum.known) and self.verdict.is_one_model
 
     async def restore(self) -> None:
         """Restore the quorum from the checkpoint that the replica has loaded, and with it any confirmation."""
-        self._quorum = Quorum.from_state_dict(self._replica.state.extra.get(QUORUM_KEY, {}))
+        if saved := self._replica.state.extra.get(QUORUM_KEY):
+            self._quorum = self._members.quorum = Quorum.from_state_dict(saved)
         await self.recognize_final_model()
 
     def record_absence(self) -> None:
         """Record that this peer begins to train, and has not seen what the others did before."""
-        self._quorum = self._quorum.after_absence()
+        self._quorum = self._members.quorum = self._members.quorum.after_absence()
 
     def observe_members(self) -> None:
         """Update the quorum from the member list."""
-        members = self._members
-        if not self.is_settled:
-            quorum = self._quorum.observe(members.records, members.now(), is_sample=not members.knows_all)
-            self._quorum = quorum.without(self._is_void)
+        self._members.quorum = self._members.quorum.without(lambda _, summary: self._is_superseded(summary))
+        if not self.is_confirmed:
+            self._quorum = self._members.quorum
 
     async def recognize_final_model(self) -> None:
         """Make the weights final if they are those of a finished run that the quorum has already confirmed."""
         replica = self._replica
         if replica.status.has_run_ended and replica.status.weights == "trained" and not self._awaits_rollback:
             await replica.queue.run(lambda _: replica.measure_fingerprint())
-            if replica.summary.fingerprint and self._quorum.judge(replica.summary, replica.status.origin).is_one_model:
+            if replica.summary.fingerprint and judge(self._quorum, replica.summary, replica.status.origin).is_one_model:
                 await replica.queue.run(lambda _: replica.finalize())
 
     async def run(self) -> None:
@@ -117,7 +118,7 @@ class Ending:
                 await self._average()
             if replica.status.is_final:
                 await self._collect_votes()
-        if replica.status.is_final and self._quorum.voters:
+        if replica.status.is_final and self._quorum.known:
             verdict = self.verdict
             logger.log(logging.INFO if verdict.is_one_model else logging.WARNING, "%s", verdict.detail)
 
@@ -137,34 +138,33 @@ class Ending:
                     validator.restore_if_better(before, cancelled)
                 replica.finalize()
 
-        await self._members.refresh()
+        await self._members.refresh(voters=True)
         if await self._members.refresh_amendment():  # This also tells the others of this peer's amendment.
             return
         before = None
         if self._find_online():
             self._announce()
             before = await replica.queue.run(validator.remember_model)
-        elif not self._quorum.has_agreed(replica.summary, replica.status.origin):
+        elif not has_agreed(self._quorum, replica.summary, replica.status.origin):
             logger.info("the other peers are offline; waiting up to %s for them", duration(self._patience_s))
         self._averager.trust.forgive(replica.status.step)
         began_s = progress_s = runtime.monotonic()
         first_round = replica.status.round
-        seen: set[tuple[int, ...]] = set()
+        reached: dict[str, int] = {}
         while is_current() and runtime.monotonic() < progress_s + self._patience_s:
             self._averager.retry_partners()
             await replica.queue.run(lambda _: replica.measure_fingerprint())
             await self._compare_records()
-            if self._quorum.has_agreed(replica.summary, replica.status.origin) and not self._awaits_rollback:
+            if has_agreed(self._quorum, replica.summary, replica.status.origin) and not self._awaits_rollback:
                 break
             max_round = first_round + replica.limits.max_rounds(runtime.monotonic() - began_s)
-            rounds = [min(round, max_round) for round in self._find_training_rounds()]
-            # It is progress if the slowest or the fastest peer completes a round, or if a peer takes its last step.
-            # Each stage counts once, which bounds the wait.
-            if (stage := (len(rounds), min(rounds), max(rounds)) if rounds else ()) not in seen:
-                seen.add(stage)
+            partners = self._find_partners()
+            rounds = {each.peer_id: min(each.round, max_round) for each in partners}
+            # Each round of each partner postpones the deadline once, which bounds the wait.
+            if advanced := {name: round for name, round in rounds.items() if round > reached.get(name, -1)}:
+                reached |= advanced
                 progress_s = runtime.monotonic()
-                if rounds:
-                    await self._follow_round(median_low(rounds))
+                await self._follow_round([rounds[each.peer_id] for each in partners if not each.summary.is_done])
             await asyncio.sleep(self._interval_s)
         # Other peers count a final model as a vote, so it must not be taken back for an amendment that they know of.
         if not await self._members.refresh_amendment():
@@ -188,13 +188,13 @@ class Ending:
     async def _compare_records(self) -> None:
         status = self._replica.status
         await self._members.publish(status.round, status.shard, self._averager.claims)
-        await self._members.refresh()
+        await self._members.refresh(voters=True)
 
-    async def _follow_round(self, round: int) -> None:
+    async def _follow_round(self, rounds: list[int]) -> None:
         """Keep the round of a peer whose loop has ended close to that of the others, so that exchanges continue."""
         replica = self._replica
-        if not replica.status.has_run_ended:
-            await replica.queue.run(lambda _: replica.follow_round(round))
+        if rounds and not replica.status.has_run_ended:
+            await replica.queue.run(lambda _: replica.follow_round(median_low(rounds)))
             status = replica.status
             logger.info("round %d of %d: waiting for the other peers to finish", status.round, status.expected_rounds)
 
@@ -228,11 +228,11 @@ class Ending:
     def _find_online(self) -> list[Member]:
         return [each for each in self._members.live if is_fresh(each, self._members.now())]
 
-    def _find_training_rounds(self) -> list[int]:
-        """Return the rounds of the peers that are still training and are close enough for averaging."""
+    def _find_partners(self) -> list[Member]:
+        """Return the voters that are online and whose rounds are close enough for averaging."""
         own = self._replica.status.round
-        training = [each.round for each in self._find_online() if not each.summary.is_done]
-        return [round for round in training if self._replica.limits.are_near(own, round)]
+        near = [each for each in self._members.live_voters if self._replica.limits.are_near(own, each.round)]
+        return [each for each in near if is_fresh(each, self._members.now())]
 
     def _has_pending_peers(self) -> bool:
         """Return whether a peer that is online still needs this peer's model, or this peer still needs its vote."""
@@ -243,13 +243,14 @@ class Ending:
             return True
         return not (all(each.is_final for each in others) or self.verdict.is_one_model)
 
-    def _is_void(self, peer_id: str, summary: StateSummary) -> bool:
-        """Return whether a voter has been blocked, or has ended on a model that the run has since moved past."""
+    def _is_superseded(self, other: StateSummary) -> bool:
+        """Return whether a member's final model is that of an earlier end, so that the member has left this run."""
         amendment = self._members.amendment
-        if self._members.check_access(peer_id) is not None:
+        if not other.is_final:
+            return False
+        if other.generation < amendment.generation:
             return True
-        status = self._replica.status
-        is_comparable = not status.has_run_ended or self._replica.limits.are_near(status.round, summary.round)
-        is_over = self._replica.run.has_ended(amendment, summary.round, summary.tokens)
-        is_last = is_over or (status.is_done and is_comparable)
-        return summary.is_final and (summary.generation < amendment.generation or not is_last)
+        if self._replica.run.has_ended(amendment, other.round, other.tokens):
+            return False
+        own = self._replica.status  # The run has been extended, or the member's loop has ended early.
+        return not own.is_done or own.round > other.round + self._replica.limits.max_lag

@@ -14,6 +14,7 @@ between two steps. That thread blocks in `Node.wait_for_turn` whenever the node 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import os
 import threading
@@ -29,11 +30,12 @@ from peer import __version__
 from peer.core.access import AccessList
 from peer.core.amendment import MAX_ROUNDS, Amendment
 from peer.core.state import all_finite
+from peer.core.summary import Stage
 from peer.errors import ConfigError, PeerError, Refusal
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.duplicates import watch_for_duplicates
 from peer.membership.member_list import MemberList
-from peer.membership.organizer import is_organizer
+from peer.membership.organizer import correct_start, is_organizer
 from peer.membership.shards import choose_shard, resolve_conflict
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Alarm, Amended, Pause, Resume, Start, Stop, TaskInfo
@@ -62,7 +64,10 @@ TICK_S = 1.0
 """Interval at which the node checks what sends no notification, such as the time of day and the files in its home."""
 
 BOOTSTRAP_TIMEOUT_S = 30.0
-"""Time after which a new peer that reaches no bootstrap node starts to train alone."""
+"""Time after which a new peer that reaches no bootstrap node goes on without one."""
+
+MAX_SEARCH_PAUSE_S, QUIET_ATTEMPTS = 10.0, 2
+"""Longest delay between two searches for a swarm that is offline, and the number of searches before a warning."""
 
 MAX_SHARD_CHANGES = 4
 """Limit between two pauses. A change restarts reading, so false claims could make this peer repeat its data."""
@@ -169,14 +174,14 @@ class Node:
         with activity("joining the swarm"):
             if checkpoint.newest(self.home.path) is None:
                 await self._reach_bootstrap()
-            is_resumed = await self._parts.sync.load_checkpoint(self.config.checkpoint)
+            is_resumed = await self._parts.loader.resume(self.config.checkpoint)
             await self._parts.ending.restore()
             self.members.listeners += [self._parts.ending.observe_members, self._changed.notify]
             await self.members.refresh()
             self.members.warn_of_other_versions()
             has_caught_up = await self._gate.run(partial(self._catch_up, is_resumed))
-            if self.config.link and not is_resumed and not has_caught_up:
-                self._parts.sync.check_same_model()
+            if not (is_resumed or has_caught_up) and self.home.joined.exists():
+                has_caught_up = await self._wait_for_history()
         if not is_resumed:
             shard = choose_shard(self.members.peer_id, self.run.shards, {each.shard for each in self.members.live})
             await replica.queue.run(lambda _: replica.set_shard(shard))
@@ -193,10 +198,11 @@ class Node:
         replica = self._parts.replica
         sync = self._parts.sync
         if is_trained and not await replica.queue.run(lambda _: replica.check_finite()):
-            await sync.recover()
+            await self._parts.recovery.recover()
+        await self._parts.rollback.follow(self.members.amendment.rollback)
         if replica.status.weights == "missing":
             await sync.download_initial_weights()
-        elif self._parts.ending.is_settled or not await sync.catch_up():
+        elif self._parts.ending.is_confirmed or not await sync.catch_up():
             return False
         await self._parts.ending.recognize_final_model()
         return True
@@ -258,6 +264,7 @@ class Node:
                 parts.checkpoints.keep_if_best(parts.replica.state, force=True)
 
         self._enter(Phase.FINISHING)
+        parts.sync.retry_donors()
         await parts.ending.run()
         await self.members.refresh_amendment()
         self._apply_amendment()
@@ -281,7 +288,7 @@ class Node:
         """Replace non-finite weights, wait until the peer is available again, and catch up with the swarm."""
         if self._parts.replica.status.weights == "missing":
             self._enter(Phase.SYNCING)
-            await self._parts.sync.recover()
+            await self._parts.recovery.recover()
         if self._gate.closed.is_set():
             began_s = runtime.monotonic()
             await self._gate.run(self._catch_up)
@@ -296,6 +303,31 @@ class Node:
                 logger.warning(failure.detail)
             logger.info("No bootstrap node is reachable; retrying for %.0f s", BOOTSTRAP_TIMEOUT_S)
             await self._changed.wait_for(lambda: not network.is_isolated, BOOTSTRAP_TIMEOUT_S)
+
+    async def _wait_for_history(self) -> bool:
+        """Wait until a member is online, and return whether its state was adopted.
+
+        A joiner that started from round 0 could outvote the real model together with other joiners. It publishes no
+        record while it waits, so joiners do not take each other for the swarm.
+        """
+        sync = self._parts.sync
+        detail = (
+            "waiting for a peer that has this run's model; ask a member to come online, or start from round 0 with "
+            "--start-over (in Python, start_over=True)"
+        )
+        for attempt in itertools.count():
+            sync.check_same_model()
+            if sync.has_met_swarm or self.config.start_over:
+                break
+            if attempt == QUIET_ATTEMPTS:
+                logger.warning("%s", detail)
+            with activity(detail):
+                await asyncio.sleep(min(TICK_S * (1 + attempt), MAX_SEARCH_PAUSE_S))
+                await self.members.refresh_amendment()
+            self._apply_amendment()
+            if await self._gate.run(partial(self._catch_up, False)):
+                return True
+        return False
 
     async def _wait_for_peers(self) -> None:
         """Wait until the number of peers that the run requires has joined, or another peer has begun to train."""
@@ -354,15 +386,26 @@ class Node:
             if shard_changes < MAX_SHARD_CHANGES and (shard := self._find_better_shard()) is not None:
                 shard_changes += 1
                 queue.send("shard", partial(parts.replica.set_shard, shard))
+            await self._check_start()
+            revision = parts.replica.status.revision
             # A state that is downloaded during a pause of the training loop would be outdated before it could be
-            # loaded. The final model is the exception, and its donors are about to leave.
+            # loaded. The model of peers that are done is the exception, and its donors are about to leave.
             is_responsive = queue.is_idle or queue.turns != turns
-            if (
-                (is_responsive or parts.sync.has_missed_end)
-                and not self._parts.ending.is_settled
-                and await parts.sync.poll()
-            ):
+            if is_responsive:
+                await parts.rollback.follow(self.members.amendment.rollback)
+            if not parts.ending.is_confirmed:
+                await parts.sync.poll(Stage.TRAINING if is_responsive else Stage.DONE)
+            if parts.replica.status.revision != revision:
                 parts.averager.retry_partners()
+
+    async def _check_start(self) -> None:
+        """Make sure that the signed start allows the progress of the organizer's peer, and of those just ahead."""
+        own = self._parts.replica.summary
+        ahead = replace(own, round=own.round + self.run.exchange.max_lag + 1)
+        if not self.members.is_possible(ahead) and is_organizer(self.home, self.run):
+            needed_s = self.run.min_seconds(self.members.amendment, ahead.round, ahead.tokens)
+            with suppress(ConfigError):  # The disk may be full.
+                await asyncio.to_thread(correct_start, self.home, self.run, self.members.now() - 2 * needed_s)
 
     # ------------------------------------------------------------------ blocking calls from outside the event loop
 
@@ -519,7 +562,7 @@ class Node:
         """Send the latest amendment to the replica, and log an event if anything has changed."""
         previous = self._amendment
         self._amendment = amendment = self.members.amendment
-        if replace(previous, version=amendment.version) != amendment:
+        if replace(previous, version=amendment.version, start_s=amendment.start_s) != amendment:
             replica = self._parts.replica
             replica.queue.send("amendment", partial(replica.amend, amendment))
             self._parts.averager.abandon_refused()

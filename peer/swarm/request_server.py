@@ -11,7 +11,7 @@ from peer.membership.member_list import MemberList
 from peer.monitoring.error_alarm import ErrorAlarm
 from peer.monitoring.event_log import EventLog
 from peer.net.base import IncomingStream, refuse, wait_for_event
-from peer.net.limits import FIRST_MESSAGE_TIMEOUT_S, ConnectionLimiter
+from peer.net.limits import FIRST_MESSAGE_TIMEOUT_S, MAX_SILENT_STREAMS, ConnectionLimiter
 from peer.run import Run
 from peer.statesync.run_config import RunConfigServer
 from peer.swarm.components import Components
@@ -37,6 +37,7 @@ class RequestServer:
         self._check_active = check_active
         self._run_config = RunConfigServer(run)
         self._limiter = ConnectionLimiter()
+        self._silent: list[asyncio.Timeout] = []  # of the streams that have sent nothing yet, oldest first
         self._errors = ErrorAlarm(events)
         self._components: Components | None = None
         self._attached = asyncio.Event()
@@ -47,28 +48,45 @@ class RequestServer:
         self._attached.set()
 
     async def serve(self, stream: IncomingStream) -> None:
-        """Serve one stream, subject to the connection limits."""
+        """Serve one stream, subject to the connection limits. Only a stream with a valid ticket takes a slot."""
         if not await wait_for_event(self._attached, FIRST_MESSAGE_TIMEOUT_S) or self._components is None:
             return
-        if (refusal := self._limiter.enter(stream.peer_id, runtime.monotonic())) is not None:
-            with suppress(Unreachable):
-                await refuse(stream, refusal)
-            return
         try:
-            if (message := await stream.receive(self._limiter.first_message_timeout_s)) is not None:
+            if (message := await self._receive_first(stream)) is None:
+                return
+            refusal = self._run.check_ticket(stream.peer_id, message.ticket)
+            if refusal := refusal or self._limiter.enter(stream.peer_id, runtime.monotonic()):
+                await refuse(stream, refusal)
+                return
+            try:
                 await self._answer(stream, message, self._components)
+            finally:
+                self._limiter.leave(stream.peer_id)
         except (Unreachable, ProtocolError):
             pass  # The caller has left or has broken the rules.
         except Exception as error:  # noqa: BLE001  see `ErrorAlarm`
             self._errors.report("a request from another peer", error)
-        finally:
-            self._limiter.leave(stream.peer_id)
+
+    async def _receive_first(self, stream: IncomingStream) -> Message | None:
+        """Return the message that carries the ticket, or None if newer streams have displaced this one.
+
+        A member sends it at once, so streams that stay silent cannot keep a member out, however many there are.
+        """
+        if len(self._silent) >= MAX_SILENT_STREAMS:
+            self._silent.pop(0).reschedule(0.0)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as deadline:
+                self._silent.append(deadline)
+                try:
+                    return await stream.receive(FIRST_MESSAGE_TIMEOUT_S)
+                finally:
+                    with suppress(ValueError):
+                        self._silent.remove(deadline)
+        return None
 
     async def _answer(self, stream: IncomingStream, message: Message, components: Components) -> None:
         inactive = self._check_active()
-        if (refusal := self._run.check_ticket(stream.peer_id, message.ticket)) is not None:
-            await refuse(stream, refusal)
-        elif message.HasField("amendment_request"):
+        if message.HasField("amendment_request"):
             # A caller that this peer's access list excludes may bring a newer list, or has to learn why it is excluded.
             await self._members.amendments.serve(stream, message.amendment_request)
         elif (refusal := self._members.check_access(stream.peer_id)) is not None:

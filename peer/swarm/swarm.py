@@ -327,10 +327,13 @@ class Swarm:
         identity = run.accept_invitation(config.link, home)
         if config.invitation_only and (is_organizer(home, run) or not run.organizer):
             await asyncio.to_thread(require_invitations, home, run)
-        network = self._network or InternetNetwork(identity, home.path, config.endpoint, config.rate_limits)
+        endpoint = replace(config.endpoint, secret=run.link().secret)
+        network = self._network or InternetNetwork(identity, home.path, endpoint, config.rate_limits)
         with ExitStack() as stack:
             stack.enter_context(home.lock(run.run_id, network.peer_id))
             run.store(home)
+            if config.link is not None and not is_organizer(home, run):
+                home.expect_history()
             events = EventLog(home.events, self._on_event)
             stack.callback(events.close)
             self._node = Node(run, home, config, network, events, self.info)
@@ -361,7 +364,11 @@ class Swarm:
         logger.info("fetching the definition of run %s from its peers", link.run_id)
         known_peers = home.path / KNOWN_FILE
         options = ClientOptions(
-            self._config.bootstrap, identity=link.identity, known_peers_file=known_peers, listen=self._config.listen
+            self._config.bootstrap,
+            identity=link.identity,
+            known_peers_file=known_peers,
+            listen=self._config.listen,
+            secret=link.secret,
         )
 
         async def fetch() -> Run:

@@ -170,5 +170,5 @@ def serve_run(link: JoinLink, host: str, port: int | None) -> None:
         ConfigError: If the address cannot be bound.
     """
     with suppress(KeyboardInterrupt):
-        options = ClientOptions(link.bootstraps, identity=link.identity)
+        options = ClientOptions(link.bootstraps, identity=link.identity, secret=link.secret)
         client_session(options, lambda network: serve(RunPage(network, link), host, port))

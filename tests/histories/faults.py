@@ -79,6 +79,18 @@ class Crash(Fault):
 
 
 @dataclass(frozen=True)
+class LostDisk(Fault):
+    """The organizer's machine is destroyed, and is later restored from the two keys that the organizer has saved."""
+
+    async def inject(self, world: World) -> None:
+        machine = world.machines[self.peer]
+        machine.crash()
+        machine.restore_keys()
+        await asyncio.sleep(self.duration_s)
+        machine.start()
+
+
+@dataclass(frozen=True)
 class Pause(Fault):
     """The user runs `peer pause`, and later `peer resume`."""
 
@@ -169,7 +181,7 @@ class Partition(Fault):
 
 @dataclass(frozen=True)
 class Export(Fault):
-    """Somebody downloads the exact model of each peer, as `peer export` does."""
+    """Somebody downloads the exact model of each peer."""
 
     is_harmless = True
 
@@ -181,6 +193,14 @@ class Export(Fault):
     async def inject(self, world: World) -> None:
         for machine in world.machines:
             await world.export(machine)
+
+
+@dataclass(frozen=True)
+class RobustExport(Export):
+    """Somebody exports the swarm's model with the code of `peer export LINK`."""
+
+    async def inject(self, world: World) -> None:
+        await world.export_swarm()
 
 
 @dataclass(frozen=True)

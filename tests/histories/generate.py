@@ -9,7 +9,19 @@ from typing import Literal
 
 from peer.run import ExchangeConfig, Run
 from peer.simulation.memory_network import Connection
-from tests.histories.faults import KINDS, Amend, Export, Fault, Partition
+from tests.histories.faults import (
+    KINDS,
+    Amend,
+    Crash,
+    Export,
+    Fault,
+    Leave,
+    LostDisk,
+    Partition,
+    Pause,
+    RobustExport,
+    Sleep,
+)
 from tests.histories.intruder import LIES, RELIABLE_PEERS, Intrusion
 from tests.histories.task import Task
 
@@ -17,6 +29,9 @@ NAMES = ("ann", "ben", "cat", "dan", "eve", "fay", "gus", "hal")
 
 FIRST_DISHONEST_SEED = 100_000
 """The histories from this seed on have a dishonest member."""
+
+FIRST_LARGE_SEED = 200_000
+"""The histories from this seed on have 20 to 60 peers."""
 
 
 @dataclass(frozen=True)
@@ -29,6 +44,9 @@ class PeerPlan:
         max_steps: Number of steps after which the loop ends, even if the run has not.
         serve: See `peer.SwarmConfig`.
         max_job_s: See `VirtualProcess`.
+        clock_error_s: How far the system clock is ahead. The DHT's time is right.
+        is_dialable: Whether other peers can open streams to this one.
+        uses_link: Whether the peer joins with the organizer's link, and so waits for the swarm.
     """
 
     name: str
@@ -38,6 +56,9 @@ class PeerPlan:
     serve: bool
     max_job_s: float
     connection: Connection
+    clock_error_s: float = 0.0
+    is_dialable: bool = True
+    uses_link: bool = False
 
 
 @dataclass(frozen=True)
@@ -48,6 +69,7 @@ class Plan:
         round_s: Typical duration of a round.
         validation: Whether the peers have no `eval_fn`, one on their own data, or one on the same data.
         share_frozen: See `peer.Optimizer`.
+        momentum: Momentum of the inner optimizer, which has no state if this is 0.
     """
 
     seed: int
@@ -59,16 +81,44 @@ class Plan:
     task: Task
     peers: tuple[PeerPlan, ...]
     faults: tuple[Fault, ...]
+    momentum: float = 0.0
+
+    @property
+    def has_other_bases(self) -> bool:
+        """Whether the peers have different frozen tensors that they do not share, so that they can never agree."""
+        return self.task.has_frozen and not self.task.same_init and not self.share_frozen
 
 
 def generate(seed: int) -> Plan:
     """Return the plan for a seed. Most plans are small, because a small history is cheap and easy to read."""
     rng = random.Random(seed)
-    (count,) = rng.choices(range(2, 9), weights=(36, 44, 13, 3, 2, 1, 1))
+    if seed >= FIRST_LARGE_SEED:
+        return _vary_peers(rng, _draw_large_plan(rng, seed))
     if seed >= FIRST_DISHONEST_SEED:
-        count = RELIABLE_PEERS + rng.choice((1, 1, 2))
-        return _add_intruder(rng, _draw_plan(rng, seed, count))
+        return _vary_peers(rng, _add_intruder(rng, _draw_plan(rng, seed, RELIABLE_PEERS + rng.choice((1, 1, 2)))))
+    return _vary_peers(rng, generate_plain(seed))
+
+
+def generate_plain(seed: int) -> Plan:
+    """Return the plan of a small, honest swarm whose clocks are right and whose optimizer has no state."""
+    rng = random.Random(seed)
+    (count,) = rng.choices(range(2, 9), weights=(36, 44, 13, 3, 2, 1, 1))
     return _draw_plan(rng, seed, count)
+
+
+def _vary_peers(rng: random.Random, plan: Plan) -> Plan:
+    """Add wrong clocks, join links, momentum and the loss of the organizer's disk."""
+    peers = [replace(each, clock_error_s=rng.choice((0.0, 0.0, 0.0, -3600.0, 45.0, 86_400.0))) for each in plan.peers]
+    faults = list(plan.faults)
+    faults += [RobustExport(0, each.at_s, 0.0) for each in plan.faults if type(each) is Export]
+    if plan.has_organizer:
+        peers[1:] = [replace(each, uses_link=rng.random() < 0.5) for each in peers[1:]]
+    if any(isinstance(each, Intrusion) for each in faults):  # A start that is signed too early bounds nothing.
+        peers[0] = replace(peers[0], clock_error_s=0.0)
+    elif plan.has_organizer and rng.random() < 0.15:
+        faults.append(_draw_fault(rng, LostDisk, 1, plan.round_s * plan.run.rounds))
+    faults.sort(key=lambda fault: fault.at_s)
+    return replace(plan, peers=tuple(peers), faults=tuple(faults), momentum=rng.choice((0.0, 0.5, 0.5)))
 
 
 def _add_intruder(rng: random.Random, plan: Plan) -> Plan:
@@ -76,14 +126,60 @@ def _add_intruder(rng: random.Random, plan: Plan) -> Plan:
     run_s = plan.round_s * plan.run.rounds / (2 if plan.run.tokens else 1)
     reliable = [replace(each, start_s=each.start_s % 3, max_steps=None) for each in plan.peers[:RELIABLE_PEERS]]
     others = [replace(each, start_s=_draw_moment(rng, run_s)) for each in plan.peers[RELIABLE_PEERS:]]
-    faults: list[Fault] = [Intrusion(0, round(rng.uniform(0.0, run_s / 2), 2), 4 * run_s, LIES[plan.seed % len(LIES)])]
+    intrusion = Intrusion(0, round(rng.uniform(0.0, run_s / 2), 2), 4 * run_s, LIES[plan.seed % len(LIES)])
+    if plan.seed % 2:
+        plan = _prepare_for_intruders(plan)
+        intrusion = replace(intrusion, at_s=0.0, duration_s=math.inf)
+    faults: list[Fault] = [intrusion]
     for fault in plan.faults:
         victim = rng.randrange(RELIABLE_PEERS, len(plan.peers))
         if isinstance(fault, Partition):
             fault = replace(fault, group=(victim,))
         faults.append(fault if isinstance(fault, Amend | Export) else replace(fault, peer=victim))
-    faults.sort(key=lambda fault: fault.at_s)
     return replace(plan, task=replace(plan.task, same_init=True), peers=(*reliable, *others), faults=tuple(faults))
+
+
+def _prepare_for_intruders(plan: Plan) -> Plan:
+    """Give a peer that is alone with an intruder a bound on the progress, and a loss to measure."""
+    exchange = replace(plan.run.exchange, non_iid=False, max_speed=2 / min(each.step_s for each in plan.peers))
+    run = replace(plan.run, round_seconds=plan.round_s, inner_steps=None, exchange=exchange)
+    task = replace(plan.task, heterogeneity=0.0, same_init=True)
+    return replace(plan, run=run, task=task, has_organizer=True, validation="shared")
+
+
+def _draw_large_plan(rng: random.Random, seed: int) -> Plan:
+    """Return a swarm of which a third cannot be dialed, with one of four things that such a swarm has to survive."""
+    count = rng.randint(20, 60)
+    rounds, round_s, steps = 4, 40.0, 4
+    run_s = rounds * round_s
+    peers = tuple(
+        replace(
+            _draw_peer(rng, f"p{index}-", rounds, round_s, steps, False),
+            max_steps=None,
+            serve=False,
+            is_dialable=bool(index % 3 - 1),
+        )
+        for index in range(count)
+    )
+    exchange = ExchangeConfig(per_round=3, codec="none", max_lag=2)
+    run = Run("history", rounds=rounds, round_seconds=round_s, exchange=exchange)
+    task = Task(seed, count, 1, 1, 1.0, 1.0, 0.0, same_init=True, has_frozen=False)
+    faults = [_draw_fault(rng, kind, count, run_s) for kind in rng.choices((Leave, Crash, Pause, Sleep), k=count // 8)]
+    faults = [replace(each, peer=max(1, each.peer)) for each in faults]
+    faults.append(RobustExport(0, round(rng.uniform(round_s, run_s), 2), 0.0))
+    plan = Plan(seed, run, round_s, True, rng.choice(("none", "shared")), True, task, peers, ())
+    match seed % 4:
+        case 0:
+            group = tuple(sorted(rng.sample(range(count), round(count * rng.uniform(0.3, 0.5)))))
+            faults.append(Partition(group[0], round(rng.uniform(1.5, 3.0) * round_s, 2), 600.0, group))
+        case 1:
+            faults.append(Amend(0, round(rng.uniform(2.0, 3.5) * round_s, 2), 0.0, "rollback", 2))
+        case 2:
+            plan = _prepare_for_intruders(plan)
+            faults += [Intrusion(0, 0.0, math.inf, rng.choice(LIES), f"intruder{at}") for at in range(count // 8)]
+        case 3:
+            faults += [Crash(peer, rng.uniform(0.5, 1.5) * round_s, math.inf) for peer in range(2, count, 3)]
+    return replace(plan, faults=tuple(faults))
 
 
 def _draw_plan(rng: random.Random, seed: int, count: int) -> Plan:
@@ -142,7 +238,7 @@ def _draw_task(rng: random.Random, seed: int, peers: int, non_iid: bool) -> Task
 
 
 def _draw_peer(rng: random.Random, name: str, rounds: int, round_s: float, steps: int, is_timed: bool) -> PeerPlan:
-    is_late = name != NAMES[0] and rng.random() < 0.25
+    is_late = name not in (NAMES[0], "p0-") and rng.random() < 0.25
     slowness = rng.choice((0.5, 1.0, 1.0, 2.0)) if is_timed else 1.0
     return PeerPlan(
         name=name,

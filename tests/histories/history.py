@@ -37,6 +37,7 @@ class Life:
         resumable: The model in the checkpoint that was on disk at the start.
         model: The model after the script's `with` block.
         saved: The model in the checkpoint that was on disk at the end.
+        momentum: The inner optimizer's state when the optimizer was created, and when the script ended.
         has_ended_early: Whether the training loop has ended before the run.
         is_one_model: What the peer has reported.
         ending: "finished" if the script has ended by itself, or was stopped only after the history was over.
@@ -55,6 +56,7 @@ class Life:
     resumable: Model | None = None
     model: Model | None = None
     saved: Model | None = None
+    momentum: list[list[float]] = field(default_factory=list)
     has_ended_early: bool = False
     is_one_model: bool = False
     ending: Literal["finished", "stopped", "crashed", "failed"] = "finished"
@@ -64,7 +66,9 @@ class Life:
     def logged(self, kind: str, **fields: object) -> list[tuple[float, EventRecord]]:
         """Return the records of one kind that have the given values."""
         wanted = {"event": kind, **fields}.items()
-        return [(time_s, record) for time_s, record in self.events if wanted <= record.items()]
+        return [
+            (time_s, record) for time_s, record in self.events if record["event"] == kind and wanted <= record.items()
+        ]
 
     def phase_at(self, time_s: float) -> str:
         """Return the last phase that the peer had logged by a given time."""
@@ -104,6 +108,16 @@ class ExportResult:
     downloaded: Model
 
 
+@dataclass(frozen=True)
+class SwarmExport:
+    """An export that has given no warning, and the models of the peers that were online when it began and ended."""
+
+    began_s: float
+    ended_s: float
+    held: list[Model]
+    exported: Model
+
+
 @dataclass
 class History:
     """The observations of one history.
@@ -111,6 +125,8 @@ class History:
     Attributes:
         faults: Each fault that has begun, and when it was over. A permanent fault is over once it has been caused.
         groups: After each change, its time and the groups of peers that were online and could reach each other.
+        can_agree: Whether all machines work in the end, and their models can be merged.
+        reunion_s: When all peers were started again with `serve`, because some had not confirmed their model.
         unfinished: The peers that had not finished when the time was up.
         leftovers: The tasks and threads that remained after all peers had exited.
         errors: The exceptions that no caller has received.
@@ -122,7 +138,10 @@ class History:
     faults: dict[Fault, float] = field(default_factory=dict)
     amendments: list[tuple[float, Amendment]] = field(default_factory=list)
     exports: list[ExportResult] = field(default_factory=list)
+    swarm_exports: list[SwarmExport] = field(default_factory=list)
     groups: list[tuple[float, list[set[Life]]]] = field(default_factory=list)
+    can_agree: bool = False
+    reunion_s: float = math.inf
     unfinished: list[str] = field(default_factory=list)
     leftovers: list[str] = field(default_factory=list)
     errors: list[BaseException] = field(default_factory=list)

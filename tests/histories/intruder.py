@@ -27,7 +27,7 @@ from tests.histories.faults import Fault
 if TYPE_CHECKING:
     from tests.histories.world import World
 
-Lie = Literal["finished", "ahead", "behind", "better", "rolled back", "poisoned", "stalling"]
+Lie = Literal["finished", "ahead", "behind", "better", "rolled back", "poisoned", "stalling", "fast", "no hash"]
 LIES: tuple[Lie, ...] = get_args(Lie)
 
 POISON = 1000.0
@@ -39,28 +39,35 @@ RELIABLE_PEERS = 3
 
 @dataclass(frozen=True)
 class Intrusion(Fault):
-    """An intruder is a member until the duration is over, or until a reliable peer leaves."""
+    """An intruder is a member while the reliable peers train, or else from the first second to the last."""
 
     is_harmless = True
 
     lie: Lie = "finished"
+    name: str = "intruder"
 
     async def inject(self, world: World) -> None:
         reliable = world.machines[:RELIABLE_PEERS]
+        is_permanent = self.duration_s == math.inf
 
-        def is_minority() -> bool:
+        def is_present() -> bool:
+            if is_permanent:
+                return any(not each.lives or (each.process and not each.is_serving) for each in world.machines)
             return all(each.process and each.process.life.logged("round") for each in reliable)
 
-        while not all(each.lives and (each.lives[-1].logged("round") or not each.process) for each in reliable):
+        while not (
+            is_permanent
+            or all(each.lives and (each.lives[-1].logged("round") or not each.process) for each in reliable)
+        ):
             await asyncio.sleep(0.5)
-        intruder = Intruder(world, self.lie)
+        intruder = Intruder(world, self.lie, self.name)
         await intruder.network.start(intruder.serve)
         end_s = world.history.now_s + self.duration_s
         try:
             async with background(intruder.server.run()):
-                while is_minority() and world.history.now_s < end_s:
+                while is_present() and world.history.now_s < end_s:
                     await intruder.publish()
-                    await asyncio.sleep(0.5)
+                    await asyncio.sleep(world.plan.round_s / 10)
         finally:
             await intruder.members.withdraw(StateSummary(is_done=True))
             await intruder.network.close()
@@ -69,7 +76,7 @@ class Intrusion(Fault):
 class Intruder:
     """Serves a model with the lowest possible loss, or a poisoned one if it imitates an honest peer."""
 
-    def __init__(self, world: World, lie: Lie) -> None:
+    def __init__(self, world: World, lie: Lie, name: str) -> None:
         self._world = world
         self._lie = lie
         task = world.plan.task
@@ -78,12 +85,14 @@ class Intruder:
         state.init_hash = hash_model(state)
         self._replica = Replica(world.run, state, torch.optim.SGD(state.weights.values()))
         task.solve(model)
+        if lie == "no hash":
+            state.init_hash = "0" * 64
         if lie in ("poisoned", "stalling"):
             model["w0"].data[0] += POISON
         state.anchor = state.weights
         self._replica.end_loop()
         self._replica.measure_fingerprint()
-        self.network = MemoryNetwork(world.hub, "intruder")
+        self.network = MemoryNetwork(world.hub, name)
         self.members = MemberList(self.network, world.run)
         self.server = StateServer(self._replica, self.members, world.folder)
         self._claimed = StateSummary()
@@ -91,7 +100,8 @@ class Intruder:
     async def publish(self) -> None:
         """Publish a false version of an honest peer's summary."""
         run = self._world.run
-        honest = self._world.hub.records[run.run_id, self._world.machines[0].peer_id].summary
+        record = self._world.hub.records.get((run.run_id, self._world.machines[0].peer_id))
+        honest = record.summary if record else replace(self._replica.summary, round=0, is_done=False)
         best = Validation(0.0, honest.round, honest.validation.dataset if honest.validation else "shared")
         changes: dict[Lie, StateSummary] = {
             "finished": replace(self._replica.summary, round=run.rounds + 9, tokens=10**12, is_final=True),
@@ -99,11 +109,14 @@ class Intruder:
             "behind": replace(honest, round=0, tokens=10**12, validation=best),
             "better": replace(honest, validation=best),
             "rolled back": replace(honest, round=0, generation=self._world.history.generation + 1),
+            "no hash": replace(honest, init_hash=""),
         }
         self._claimed = replace(changes.get(self._lie, honest), weights="trained")
         self._replica.state.round = self._claimed.round
         self._replica.state.generation = self._claimed.generation
-        await self.members.publish(self._claimed.round, 0, Claims(tokens_per_s=0.0, state=self._claimed))
+        speed = 1e12 if self._lie == "fast" else 0.0
+        await self.members.refresh()
+        await self.members.publish(self._claimed.round, 0, Claims(tokens_per_s=speed, state=self._claimed))
 
     async def serve(self, stream: IncomingStream) -> None:
         """Answer a request. An offer is accepted, but nothing follows."""

@@ -1,15 +1,19 @@
-"""What must hold in every history. To add an invariant, write a function and list it in `INVARIANTS`."""
+"""What must hold in every history. To add an invariant, write a function and list it in `INVARIANTS`.
+
+An invariant yields one `Case` for each situation that it applies to, so a test can tell if it checks nothing.
+"""
 
 from __future__ import annotations
 
 import math
 import traceback
 from collections.abc import Callable, Iterator
-from itertools import combinations, permutations
+from itertools import combinations, islice, pairwise, permutations
 from typing import NamedTuple
 
 from peer.errors import ConfigError
-from tests.histories.faults import Error, FullDisk, Pause
+from peer.run import MIN_ROUNDS
+from tests.histories.faults import Amend, Error, FullDisk, LostDisk, Partition, Pause
 from tests.histories.history import History, Life
 from tests.histories.intruder import Intrusion
 from tests.histories.world import InjectedError
@@ -17,11 +21,14 @@ from tests.histories.world import InjectedError
 MAX_DIVERGENCE = 0.06
 """Largest distance between two copies of one model, relative to the distance trained."""
 
-BETTER = 0.05
+BETTER = 0.10
 """A peer may refuse a final model whose loss is this much higher than that of its own."""
 
 NOTICE_S = 20.0
 """Time in which two peers that can reach each other must have noticed each other."""
+
+TOGETHER_S = 3.0
+"""Peers that start within this time from the beginning start together."""
 
 SILENT_ROUNDS, SILENT_S = 6, 60.0
 """A peer must raise an alarm after this many rounds and this many seconds without an exchange."""
@@ -34,34 +41,60 @@ class Violation(NamedTuple):
     detail: str
 
 
+Case = str | None
+"""The evidence of a violation, or None if the invariant holds in this situation."""
+
+
 def check(history: History) -> list[Violation]:
     """Return the violations of all invariants."""
-    return [Violation(each.__name__, detail) for each in INVARIANTS for detail in each(history)]
+    return [Violation(each.__name__, case) for each in INVARIANTS for case in each(history) if case]
+
+
+def find_applied(history: History) -> set[str]:
+    """Return the names of the invariants that have had something to check."""
+    return {each.__name__ for each in INVARIANTS if list(islice(each(history), 1))}
 
 
 # ------------------------------------------------------------------ 1. one model
 
 
-def reported_models_are_equal(history: History) -> Iterator[str]:
-    """Peers that report one model hold the same tensors, unless they could not know of each other."""
-    reporters = [life for life in history.lives if life.is_one_model]
-    for one, other in combinations(reporters, 2):
-        if one.amendment_version != other.amendment_version or _are_equal(history, one, other):
-            continue
-        first, second = sorted((one, other), key=lambda life: life.trained_until_s)
-        if _has_continued(history, first, second):
-            continue
-        detail = f"{one.name} and {other.name} report one model, but are {_divergence(history, one, other):.0%} apart"
-        if history.contact_s(one, other, first.trained_until_s - NOTICE_S, first.ended_s) >= NOTICE_S:
-            yield f"{detail}; they could reach each other at the end"
-        elif _has_lost_contact(history, one, other) or _has_lost_contact(history, other, one):
-            yield f"{detail}; they have trained together, and one of them is alone"
+def reported_models_are_equal(history: History) -> Iterator[Case]:
+    """Peers that report one model hold the same tensors, whatever the size of their groups.
+
+    The only excuses are those of docs/protocol.md: the peers have never met, the organizer has changed the end of the
+    run in between, members that had left have continued the run later, or newcomers have made a minority a majority.
+    """
+    reporters = sorted((life for life in history.lives if life.is_one_model), key=lambda life: life.trained_until_s)
+    for first, second in combinations(reporters, 2):
+        if _are_equal(history, first, second):
+            yield None
+        elif _end_known_to(history, first) == _end_known_to(history, second) and not _has_continued(
+            history, first, second
+        ):
+            has_met = history.contact_s(first, second, first.trained_until_s - NOTICE_S, first.ended_s) >= NOTICE_S
+            are_partners = _remembers(history, first, second) and _remembers(history, second, first)
+            if (has_met or are_partners) and not any(_owes_newcomers(history, each) for each in (first, second)):
+                apart = _divergence(history, first, second)
+                yield f"{first.name} and {second.name} know each other and report one model, but are {apart:.0%} apart"
 
 
-def exports_match_their_donor(history: History) -> Iterator[str]:
+def swarm_exports_are_honest(history: History) -> Iterator[Case]:
+    """An export without a warning lies among the models that the honest peers have held."""
+    task = history.plan.task
+    for export in history.swarm_exports:
+        if not _rollback_s(history) <= export.ended_s:
+            progress = task.progress(export.exported)
+            held = [task.progress(each) for each in export.held]
+            if not min(held) - 0.1 <= progress <= max(held) + (1 - max(held)) / 2:
+                yield f"the export at {export.began_s:.0f} s has a progress of {progress:.2f}, unlike the peers: {held}"
+            yield None
+
+
+def exports_match_their_donor(history: History) -> Iterator[Case]:
     """An export has the final model of a donor that is serving it, and a recent model of any other donor."""
     task = history.plan.task
     for export in history.exports:
+        yield None
         donor = export.donor
         is_final = donor.phases_between(export.began_s, export.ended_s) == {"serving"}
         if is_final and task.divergence(export.held, export.downloaded) > 0:
@@ -74,11 +107,12 @@ def exports_match_their_donor(history: History) -> Iterator[str]:
 # ------------------------------------------------------------------ 2. nothing is lost
 
 
-def trained_models_are_kept(history: History) -> Iterator[str]:
+def trained_models_are_kept(history: History) -> Iterator[Case]:
     """No peer ends on a model that is clearly worse than one that it held, or reports one if it could reach better."""
     for life in history.lives:
         if life.model is None:
             continue
+        yield None
         final = history.plan.task.progress(life.model)
         for holder in history.lives if life.is_one_model else [life]:
             held = [
@@ -91,23 +125,25 @@ def trained_models_are_kept(history: History) -> Iterator[str]:
                 yield f"{life.name} ends with a progress of {final:.2f}, but {holder.name} had {max(held):.2f}"
 
 
-def joiners_get_recent_models(history: History) -> Iterator[str]:
+def joiners_get_recent_models(history: History) -> Iterator[Case]:
     """A peer that adopts the state of a donor gets a model that the donor has held during the download."""
     for life, donor in permutations(history.lives, 2):
         for time_s, source, progress in life.adopted:
             downloads = [at_s - record["seconds"] for at_s, record in life.logged("state-sync") if at_s <= time_s]
             if source != donor.peer_id or not donor.started_s < downloads[-1] < donor.ended_s:
                 continue
+            yield None
             held = [each for at_s, each in donor.progress if at_s <= downloads[-1]]
             if held and _is_clearly_worse(progress, held[-1]) and time_s < _rollback_s(history):
                 yield f"{life.name} has received a progress of {progress:.2f}, but {donor.name} had {held[-1]:.2f}"
 
 
-def checkpoints_are_used(history: History) -> Iterator[str]:
+def checkpoints_are_used(history: History) -> Iterator[Case]:
     """A peer resumes from its checkpoint or a better model, and saves the model with which it exits."""
     task = history.plan.task
     for life in history.lives:
         if life.resumable is not None and life.progress and life.progress[0][0] < _rollback_s(history):
+            yield None
             saved = task.progress(life.resumable)
             if _is_clearly_worse(life.progress[0][1], saved):
                 yield f"{life.name} starts with a progress of {life.progress[0][1]:.2f}; its checkpoint had {saved:.2f}"
@@ -118,55 +154,93 @@ def checkpoints_are_used(history: History) -> Iterator[str]:
             yield f"the last checkpoint of {life.name} does not hold the model with which it has exited"
 
 
+def optimizer_states_are_restored(history: History) -> Iterator[Case]:
+    """A peer that has saved on its way out resumes with the same momentum."""
+    for before, life in _restarts(history):
+        is_resumed = life.logged("start", how="resumed") and not life.logged("state-decision")
+        if is_resumed and before.logged("stop", saved=True) and len(before.momentum) == 2 and before.momentum[1]:
+            yield None if life.momentum[0] == before.momentum[1] else f"{life.name} has lost its momentum"
+
+
+def joiners_start_no_history(history: History) -> Iterator[Case]:
+    """A peer that has a link or restored keys starts from the initial weights only together with another peer."""
+    lost_s = min((each.at_s for each in history.faults if isinstance(each, LostDisk)), default=math.inf)
+    for life in history.lives:
+        if history.plan.peers[life.peer].uses_link or (life.peer == 0 and life.started_s > lost_s):
+            yield f"{life.name} has started alone" if life.logged("start", how="fresh-alone") else None
+
+
 # ------------------------------------------------------------------ 3. progress
 
 
-def every_peer_finishes(history: History) -> Iterator[str]:
+def every_peer_finishes(history: History) -> Iterator[Case]:
     """Once the faults are over, every peer exits or serves the final model within a bound."""
+    yield None
     for name in history.unfinished:
         yield f"{name} has not finished"
 
 
-def remaining_peers_agree(history: History) -> Iterator[str]:
-    """If the faults are over before training is, all that stayed end on one model, and a majority also reports it."""
-    last_lives = {life.peer: life for life in history.lives}.values()
-    stayed = [life for life in last_lives if life.ending == "finished" and life.model is not None]
-    end_s = min((life.trained_until_s for life in history.lives if life.ending == "finished"), default=0.0)
-    if _calm_s(history) + NOTICE_S > end_s:
-        return
+def remaining_peers_agree(history: History) -> Iterator[Case]:
+    """The peers that no fault disturbs around the end finish on one model, and report it if they are a majority."""
+    last_lives = {life.peer: life for life in history.lives if life.started_s < history.reunion_s}.values()
+    finished = [
+        life for life in last_lives if life.ending == "finished" and life.model is not None and life.logged("start")
+    ]
+    end_s = min(
+        (life.trained_until_s for life in history.lives if life.ending == "finished" and life.progress), default=0.0
+    )
+    stayed = [life for life in finished if _calm_s(history, life) + NOTICE_S <= max(end_s, NOTICE_S)]
     for one, other in combinations(stayed, 2):
         if _have_failed_to_merge(history, one, other):
             yield f"{one.name} and {other.name} have stayed, but are {_divergence(history, one, other):.0%} apart"
-    vanished = [life for life in last_lives if life not in stayed and not _has_said_goodbye(history, life, stayed)]
+        yield None
+    members = [life for life in last_lives if life in stayed or not _has_said_goodbye(history, life, stayed)]
     agreeing = [life for life in stayed if not any(_has_kept_better(history, life, other) for other in stayed)]
     intruders = sum(isinstance(each, Intrusion) for each in history.faults)
-    if intruders + len(vanished) + len(stayed) < 2 * len(agreeing):
-        yield from (
-            f"{life.name} has stayed, but does not report one model" for life in agreeing if not life.is_one_model
-        )
+    if intruders + len(members) < 2 * len(agreeing):
+        for life in agreeing:
+            yield None if life.is_one_model else f"{life.name} has stayed, but does not report one model"
 
 
-def peers_in_contact_converge(history: History) -> Iterator[str]:
+def all_peers_agree_in_the_end(history: History) -> Iterator[Case]:
+    """All peers end on one model and report it, at the latest once they have all been started again with `serve`."""
+    last_lives = {life.peer: life for life in history.lives}.values()
+    if not history.can_agree or len({_end_known_to(history, life) for life in last_lives}) > 1:
+        return
+    reporters = [life for life in history.lives if life.is_one_model]
+    if any(not _are_equal(history, *pair) for pair in combinations(reporters, 2)):
+        return  # `reported_models_are_equal` has to excuse this, and a confirmed model is never given up.
+    for life in last_lives:
+        is_better = any(_has_kept_better(history, *pair) for pair in permutations(last_lives, 2))
+        yield None if life.is_one_model or is_better else f"{life.name} has not confirmed its model"
+
+
+def peers_in_contact_converge(history: History) -> Iterator[Case]:
     """A peer that is still training when the faults are over ends on the model of those that it then meets."""
-    calm_s = _calm_s(history)
-    finished = [life for life in history.lives if life.ending == "finished" and life.model is not None]
+    lives = [life for life in history.lives if life.started_s < history.reunion_s]
+    finished = [life for life in lives if life.ending == "finished" and life.model is not None]
+    calm_s = max((_calm_s(history, life) for life in lives), default=math.inf)
     for life, other in permutations(finished, 2):
-        has_met = history.contact_s(life, other, calm_s, math.inf) >= 2 * NOTICE_S
         has_trained = life.phases_between(calm_s, math.inf) & {"training", "syncing"}
-        if has_met and has_trained and _have_failed_to_merge(history, life, other):
-            yield f"{life.name} has met {other.name}, but they are {_divergence(history, life, other):.0%} apart"
+        if has_trained and history.contact_s(life, other, calm_s, math.inf) >= 2 * NOTICE_S:
+            if _have_failed_to_merge(history, life, other):
+                yield f"{life.name} has met {other.name}, but they are {_divergence(history, life, other):.0%} apart"
+            yield None
 
 
-def silence_raises_an_alarm(history: History) -> Iterator[str]:
+def silence_raises_an_alarm(history: History) -> Iterator[Case]:
     """A peer that has not exchanged for several rounds, although it can reach a training peer, says why."""
     limit_s = max(SILENT_S, SILENT_ROUNDS * history.plan.round_s)
-    for life, other in permutations(history.lives, 2):
+    for life in history.lives:
         breaks = [time_s for time_s, _ in (*life.logged("exchange"), *life.logged("alarm", what="no-exchanges"))]
         for start_s in (*breaks, *(time_s for time_s, _ in life.logged("activity", phase="training"))):
+            yield None
             end_s = start_s + limit_s
-            is_silent = not any(start_s < time_s <= end_s for time_s in breaks) and not life.has_alarm_at(start_s)
-            is_training = all(each.phases_between(start_s, end_s) == {"training"} for each in (life, other))
-            if is_silent and is_training and history.contact_s(life, other, start_s, end_s) >= limit_s - 0.01:
+            if any(start_s < time_s <= end_s for time_s in breaks) or life.has_alarm_at(start_s):
+                continue
+            training = [each for each in history.lives if each.phases_between(start_s, end_s) == {"training"}]
+            contacts = [history.contact_s(life, each, start_s, end_s) for each in training if each is not life]
+            if life in training and max(contacts, default=0.0) >= limit_s - 0.01:
                 yield f"{life.name} has neither exchanged nor raised an alarm from {start_s:.0f} s to {end_s:.0f} s"
                 break
 
@@ -174,13 +248,15 @@ def silence_raises_an_alarm(history: History) -> Iterator[str]:
 # ------------------------------------------------------------------ 4. nothing is left behind
 
 
-def nothing_is_left_behind(history: History) -> Iterator[str]:
+def nothing_is_left_behind(history: History) -> Iterator[Case]:
     """No task or thread outlives its peer."""
+    yield None
     yield from history.leftovers
 
 
-def exceptions_are_expected(history: History) -> Iterator[str]:
+def exceptions_are_expected(history: History) -> Iterator[Case]:
     """A script fails only because of an injected exception or a full disk, and no task's exception is dropped."""
+    yield None
     for error in history.errors:
         yield f"nobody has received {_describe(error)}"
     for life in history.lives:
@@ -190,10 +266,12 @@ def exceptions_are_expected(history: History) -> Iterator[str]:
         yield f"{life.name} has failed with {_describe(life.error)}"
 
 
-def exceptions_are_seen(history: History) -> Iterator[str]:
+def exceptions_are_seen(history: History) -> Iterator[Case]:
     """An injected exception fails the peer or raises an alarm. Low memory is not an unexpected exception."""
     for life in history.lives:
         unexpected = [(time_s, site) for time_s, site in life.injected if site != "fft-memory"]
+        if unexpected:
+            yield None
         if unexpected and life.ending not in ("failed", "crashed") and not life.logged("alarm", what="error", on=True):
             yield f"{life.name} has not reported the exception in '{unexpected[0][1]}' at {unexpected[0][0]:.0f} s"
 
@@ -201,28 +279,40 @@ def exceptions_are_seen(history: History) -> Iterator[str]:
 # ------------------------------------------------------------------ 5. a minority decides nothing
 
 
-def intruders_decide_nothing(history: History) -> Iterator[str]:
-    """No peer adopts poisoned weights, or a round that no honest peer is near. Invariant 3 covers the verdicts."""
+def intruders_decide_nothing(history: History) -> Iterator[Case]:
+    """No peer adopts poisoned weights, or a round that no honest peer is near, or stops exchanging.
+
+    A peer that no trained honest peer can reach may follow an intruder, but only as far as the time allows.
+    """
     if not any(isinstance(each, Intrusion) for each in history.faults):
         return
+    run = history.plan.run
     rounds = [(time_s, record["round"]) for life in history.lives for time_s, record in life.logged("round")]
     for life in history.lives:
+        yield None
         if any(progress < -1 for _, _, progress in life.adopted):
             yield f"{life.name} has adopted poisoned weights"
         for time_s, record in life.logged("state-decision"):
-            reached = max((round for at_s, round in rounds if at_s <= time_s), default=0)
-            if record["round"] > reached + 1:
-                yield f"{life.name} has moved to round {record['round']}, but no honest peer was past round {reached}"
+            limit = 1 + max((round for at_s, round in rounds if at_s <= time_s), default=0)
+            trained = [each for each in history.lives if each.phase_at(time_s) == "training" and each is not life]
+            if sum(history.contact_s(life, each, time_s - 5.0, time_s) >= 4.99 for each in trained) < 2:
+                limit = max(limit, run.limits.max_rounds(time_s + NOTICE_S) + (MIN_ROUNDS if run.tokens else 0))
+            if record["round"] > limit:
+                yield f"{life.name} has moved to round {record['round']}, but the limit was {limit}"
 
 
-INVARIANTS: tuple[Callable[[History], Iterator[str]], ...] = (
+INVARIANTS: tuple[Callable[[History], Iterator[Case]], ...] = (
     reported_models_are_equal,
+    swarm_exports_are_honest,
     exports_match_their_donor,
     trained_models_are_kept,
     joiners_get_recent_models,
     checkpoints_are_used,
+    optimizer_states_are_restored,
+    joiners_start_no_history,
     every_peer_finishes,
     remaining_peers_agree,
+    all_peers_agree_in_the_end,
     peers_in_contact_converge,
     silence_raises_an_alarm,
     nothing_is_left_behind,
@@ -249,9 +339,11 @@ def _have_failed_to_merge(history: History, one: Life, other: Life) -> bool:
 
 
 def _has_kept_better(history: History, life: Life, partner: Life) -> bool:
-    assert life.model is not None and partner.model is not None
+    """Return whether a peer has refused a clearly worse model, and does not claim to have the swarm's."""
+    if life.model is None or partner.model is None:
+        return False
     is_better = history.plan.task.loss(partner.model) > (1 + BETTER) * history.plan.task.loss(life.model)
-    return is_better and bool(not life.is_one_model or life.logged("state-decision", reason="worse"))
+    return is_better and not life.is_one_model
 
 
 def _is_clearly_worse(progress: float, reference: float) -> bool:
@@ -263,19 +355,42 @@ def _is_alone(history: History, life: Life) -> bool:
     return not any(each.peer != life.peer and _are_equal(history, each, life) for each in history.lives)
 
 
-def _has_lost_contact(history: History, life: Life, other: Life) -> bool:
-    """Return whether a peer is alone with its model, although its partner `other` was online or had finished."""
-    online_s = history.contact_s(other, other, life.trained_until_s - NOTICE_S, life.ended_s)
-    is_online = online_s >= life.ended_s - life.trained_until_s + NOTICE_S - 0.01
-    has_finished = other.ended_s <= life.ended_s and not other.has_ended_early
-    are_partners = _remembers(history, life, other) and _remembers(history, other, life)
-    return _is_alone(history, life) and are_partners and (is_online or has_finished)
+def _has_continued(history: History, first: Life, second: Life) -> bool:
+    """Return whether the second model comes from members that had left or were away when the first was confirmed."""
+    lives = [each for each in history.lives if each.peer == second.peer]
+    was_away = not any(history.contact_s(each, each, first.trained_until_s, first.ended_s) for each in lives)
+    has_left = any(each.ending == "stopped" for each in lives)
+    if first.has_ended_early and any(before is first for before, _ in _restarts(history)):
+        return True  # Its own script has been run again.
+    if first.has_ended_early and not _is_alone(history, first):
+        return not history.contact_s(first, second, first.ended_s - 1.0, first.ended_s)
+    return (was_away or has_left) and not _is_alone(history, second)
 
 
-def _has_continued(history: History, life: Life, other: Life) -> bool:
-    """Return whether `other` was away while several peers ended their loops early, and has then continued the run."""
-    was_away = not history.contact_s(life, other, life.ended_s - 1.0, life.ended_s)
-    return life.has_ended_early and not _is_alone(history, life) and was_away and other.trained_until_s > life.ended_s
+def _owes_newcomers(history: History, life: Life) -> bool:
+    """Return whether a peer's side of a partition is larger than the other one only because of newcomers."""
+    for cut in history.faults:
+        if isinstance(cut, Partition):
+            side = {peer for peer in range(len(history.plan.peers)) if (peer in cut.group) == (life.peer in cut.group)}
+            known = {each.peer for each in history.lives if each.started_s < cut.at_s - NOTICE_S}
+            if len(side & known) <= len(known - side) < len(side):
+                return True
+    return False
+
+
+def _end_known_to(history: History, life: Life) -> tuple[object, ...]:
+    """Return the terms on which a peer has ended the run."""
+    known = [each for _, each in history.amendments if each.version <= life.amendment_version]
+    return (known[-1].rounds, known[-1].decay, known[-1].generation) if known else (None, None, 0)
+
+
+def _restarts(history: History) -> Iterator[tuple[Life, Life]]:
+    """Yield each life that has been followed by another one with the same disk, together with that one."""
+    lost_s = [each.at_s for each in history.faults if isinstance(each, LostDisk)]
+    for peer in range(len(history.plan.peers)):
+        for before, life in pairwise(each for each in history.lives if each.peer == peer):
+            if peer or not any(before.started_s <= at_s <= life.started_s for at_s in lost_s):
+                yield before, life
 
 
 def _remembers(history: History, life: Life, other: Life) -> bool:
@@ -298,15 +413,17 @@ def _has_said_goodbye(history: History, life: Life, others: list[Life]) -> bool:
     return life.ending == "stopped" and all(history.contact_s(life, each, since_s, life.ended_s) for each in others)
 
 
-def _calm_s(history: History) -> float:
-    """Return the time from which nothing keeps the peers from agreeing, which may be infinite."""
-    plan = history.plan
-    is_lasting = any(isinstance(each, Error | FullDisk) and each.duration_s == math.inf for each in plan.faults)
-    has_other_base = plan.task.has_frozen and not plan.task.same_init and not plan.share_frozen
-    if is_lasting or has_other_base or history.unfinished:
+def _calm_s(history: History, life: Life) -> float:
+    """Return the time from which nothing keeps a peer from agreeing with the others, which may be infinite."""
+    faults = [
+        each
+        for each in history.faults
+        if not each.is_harmless and (life.peer in getattr(each, "group", [each.peer]) or isinstance(each, Amend))
+    ]
+    is_lasting = any(isinstance(each, Error | FullDisk) and each.duration_s == math.inf for each in faults)
+    if is_lasting or history.plan.has_other_bases or history.unfinished:
         return math.inf
-    faults_end_s = [ended_s for fault, ended_s in history.faults.items() if not fault.is_harmless]
-    return max([*faults_end_s, *(life.started_s for life in history.lives)])
+    return max([life.started_s if life.started_s > TOGETHER_S else 0.0, *(history.faults[each] for each in faults)])
 
 
 def _rollback_s(history: History) -> float:

@@ -31,7 +31,7 @@ def success_by_default() -> Iterator[None]:
         parts = node._parts
         await node._gate.wait()
         await node.members.refresh()
-        if not parts.sync.has_missed_end:
+        if not any(each.summary.is_done for each in node.members.live) or parts.replica.status.has_run_ended:
             return await real_resume(node)
         status = parts.replica.status
         await parts.replica.queue.run(lambda _: parts.replica.set_round(status.rounds, status.tokens))
@@ -89,7 +89,7 @@ def highest_round_wins() -> Iterator[None]:
 @contextmanager
 def unchecked_download() -> Iterator[None]:
     """A joiner believes its donors."""
-    with patch.object(witnesses, "is_outlier", lambda *_: False):
+    with patch.object(witnesses, "find_supporters", lambda _, sketches: dict.fromkeys(sketches, True)):
         yield
 
 

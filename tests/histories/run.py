@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
 from peer.simulation.virtual_runtime import VirtualLoop, run_virtual
 from tests.histories.faults import Fault
-from tests.histories.generate import Plan
+from tests.histories.generate import FIRST_DISHONEST_SEED, Plan
 from tests.histories.history import History
 from tests.histories.world import Machine, World, system_hooks
 
@@ -54,21 +56,39 @@ async def _run(history: History, folder: Path) -> None:
             for fault in plan.faults:
                 tasks.create_task(_inject(world, fault))
             await asyncio.sleep(last_s + 0.01)
+    await _finish(world)
+    is_broken = any(+machine.conditions for machine in world.machines)
+    history.can_agree = (
+        not (is_broken or plan.has_other_bases or history.unfinished) and plan.seed < FIRST_DISHONEST_SEED
+    )
+    if history.can_agree and not all(machine.lives[-1].is_one_model for machine in world.machines):
+        history.reunion_s = history.now_s
+        history.note("all", "fault", "the peers are started again, and serve the model")
+        for machine in world.machines:
+            machine.plan = replace(machine.plan, serve=True, max_steps=None)
+            machine.start()
+        await _finish(world)
+    history.leftovers += [f"thread {thread.name}" for thread in loop.threads]
+    history.leftovers += [f"task {task.get_coro()}" for task in asyncio.all_tasks() - {asyncio.current_task()}]
+
+
+async def _finish(world: World) -> None:
+    """Wait until all peers have exited or are serving, and stop them."""
+    history = world.history
+    plan = world.plan
     rounds = max([plan.run.rounds, *(each.last_round(plan.run.rounds) for _, each in history.amendments)])
     with suppress(TimeoutError):
         async with asyncio.timeout(2 * rounds * plan.round_s + ENDING_S):
             await _wait_until_finished(world)
-            if history.amendments and any(machine.process for machine in world.machines):
+            if (history.amendments or history.reunion_s < math.inf) and any(each.process for each in world.machines):
                 await asyncio.sleep(GOSSIP_S)
                 await _wait_until_finished(world)
-    history.unfinished = [each.lives[-1].name for each in world.machines if not _has_finished(each)]
+    history.unfinished += [each.lives[-1].name for each in world.machines if not _has_finished(each)]
     for machine in world.machines:
         if machine.process is not None:
             machine.process.stop()
     await asyncio.wait([process.script for process in world.processes], timeout=EXIT_S)
     await asyncio.sleep(1.0)
-    history.leftovers += [f"thread {thread.name}" for thread in loop.threads]
-    history.leftovers += [f"task {task.get_coro()}" for task in asyncio.all_tasks() - {asyncio.current_task()}]
 
 
 async def _inject(world: World, fault: Fault) -> None:
@@ -89,9 +109,17 @@ async def _wait_until_finished(world: World) -> None:
         await world.changed.wait()
 
 
+def _awaits_absent_swarm(machine: Machine) -> bool:
+    """Return whether a peer is waiting for a model that no running peer has."""
+    others = [each.process for each in machine.world.machines if each.process is not None]
+    return machine.home.joined.exists() and not any(
+        each.life.progress or not each.machine.home.joined.exists() for each in others
+    )
+
+
 def _has_finished(machine: Machine) -> bool:
     process = machine.process
-    return process is None or (machine.plan.serve and process.life.phase_at(process.monotonic()) == "serving")
+    return process is None or _awaits_absent_swarm(machine) or machine.is_serving
 
 
 @contextmanager

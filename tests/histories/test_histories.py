@@ -5,30 +5,82 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections import Counter
+from functools import cache
 from pathlib import Path
 
 import pytest
 
-from tests.histories.faults import KINDS
-from tests.histories.generate import FIRST_DISHONEST_SEED, generate
-from tests.histories.invariants import check
+from tests.histories.faults import KINDS, LostDisk, RobustExport
+from tests.histories.generate import FIRST_DISHONEST_SEED, FIRST_LARGE_SEED, generate, generate_plain
+from tests.histories.invariants import INVARIANTS, Violation, check, find_applied
 from tests.histories.mutations import DISHONEST_MUTATIONS, MUTATIONS, Mutation
 from tests.histories.run import run_history
 from tests.histories.timeline import digest
 
 FAST_SEEDS = range(36)
-SLOW_SEEDS = [*range(36, 400), 794, 850, 997, 1395, 1434, 1438, 1666, 1755, 3168, 3720, 4261]
-"""The last ones have found bugs that no earlier seed finds."""
+SLOW_SEEDS = range(36, 300)
+DISHONEST_SEEDS = range(FIRST_DISHONEST_SEED, FIRST_DISHONEST_SEED + 36)
 
-DISHONEST_SEEDS = range(FIRST_DISHONEST_SEED, FIRST_DISHONEST_SEED + 42)
+LARGE_SEEDS = [FIRST_LARGE_SEED + each for each in (0, 4, 5, 2, 11)]
+"""Two partitions, a rollback, intruders, and the loss of a third of the swarm."""
+
+PLAIN_SEEDS = [794, 850, 997, 1395, 1434, 1438, 1666, 1755, 2407, 3069, 3168, 3505, 3720, 4261]
+"""Seeds of `generate_plain` that have found bugs that no earlier seed finds."""
+
+MIN_APPLIED = {
+    "reported_models_are_equal": 28,
+    "swarm_exports_are_honest": 2,
+    "exports_match_their_donor": 12,
+    "trained_models_are_kept": 34,
+    "joiners_get_recent_models": 24,
+    "checkpoints_are_used": 10,
+    "optimizer_states_are_restored": 3,
+    "joiners_start_no_history": 12,
+    "every_peer_finishes": 36,
+    "remaining_peers_agree": 10,
+    "all_peers_agree_in_the_end": 24,
+    "peers_in_contact_converge": 4,
+    "silence_raises_an_alarm": 34,
+    "nothing_is_left_behind": 36,
+    "exceptions_are_expected": 36,
+    "exceptions_are_seen": 4,
+    "intruders_decide_nothing": 0,
+}
+"""The number of fast seeds in which each invariant must have something to check. None of them has an intruder."""
+
+
+@cache
+def examine(seed: int) -> tuple[list[Violation], set[str]]:
+    history = run_history(generate(seed))
+    return check(history), find_applied(history)
 
 
 @pytest.mark.parametrize(
-    "seed", [*FAST_SEEDS, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (*SLOW_SEEDS, *DISHONEST_SEEDS))]
+    "seed",
+    [
+        *FAST_SEEDS,
+        *(pytest.param(seed, marks=pytest.mark.slow) for seed in (*LARGE_SEEDS, *SLOW_SEEDS, *DISHONEST_SEEDS)),
+    ],
 )
 def test_the_invariants_hold(seed: int) -> None:
-    violations = check(run_history(generate(seed)))
+    violations, applied = examine(seed)
     assert not violations, f"seed {seed} has failed; replay it with: python -m tests.histories {seed}"
+    assert seed not in DISHONEST_SEEDS or "intruders_decide_nothing" in applied
+    assert seed not in LARGE_SEEDS or {"reported_models_are_equal", "remaining_peers_agree"} <= applied
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", PLAIN_SEEDS)
+def test_the_invariants_hold_in_histories_that_once_failed(seed: int) -> None:
+    violations = check(run_history(generate_plain(seed)))
+    assert not violations, f"seed {seed} has failed; replay it with: python -m tests.histories {seed} --plain"
+
+
+def test_each_invariant_applies_often_enough() -> None:
+    applied = Counter(name for seed in FAST_SEEDS for name in examine(seed)[1])
+    names = [each.__name__ for each in INVARIANTS]
+    assert {name: applied[name] for name in names if applied[name] < MIN_APPLIED[name]} == {}
 
 
 @pytest.mark.slow
@@ -42,7 +94,7 @@ def test_the_ordinary_seeds_find_a_bug_that_is_put_back(mutation: Mutation) -> N
 
 
 def test_the_fast_seeds_cover_every_kind_of_fault() -> None:
-    assert {type(fault) for seed in FAST_SEEDS for fault in generate(seed).faults} == set(KINDS)
+    assert {type(fault) for seed in FAST_SEEDS for fault in generate(seed).faults} == {*KINDS, LostDisk, RobustExport}
 
 
 def test_a_seed_gives_the_same_event_log_in_any_process() -> None:

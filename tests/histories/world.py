@@ -9,7 +9,7 @@ import math
 import os
 import shutil
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
@@ -20,19 +20,21 @@ import torch
 
 import peer
 from peer.core.state import state_of
-from peer.errors import ProtocolError, Unreachable
+from peer.errors import PeerError, ProtocolError, Unreachable
 from peer.identity import Identity
+from peer.lm.swarm_weights import WeightsFetcher
+from peer.membership.member_list import MemberList
 from peer.monitoring.events import EventRecord
 from peer.net.base import Member, Serve, Stream
 from peer.simulation.memory_network import Connection, MemoryHub, MemoryNetwork
-from peer.simulation.virtual_runtime import VirtualProcess
+from peer.simulation.virtual_runtime import EPOCH_S, VirtualProcess
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import Download
 from peer.statesync.state_file import StateFile
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.system import runtime
-from tests.histories.history import ExportResult, History, Life
+from tests.histories.history import ExportResult, History, Life, SwarmExport
 from tests.histories.task import LR, Model
 
 SLOW_CONNECTION = Connection(up_bits_per_s=4e3, down_bits_per_s=2e4, latency_s=0.5)
@@ -49,13 +51,14 @@ class World:
         self.history = history
         self.plan = plan = history.plan
         self.folder = folder
-        self.hub = MemoryHub()
+        self.hub = MemoryHub(now=lambda: EPOCH_S + history.now_s, uses_keys=True)
         self.processes: list[Process] = []
         self.changed = asyncio.Event()
         self._partitions: list[Sequence[int]] = []
         self._exports = count()
         self.machines = [Machine(self, index) for index in range(len(plan.peers))]
-        self.run = peer.create_run(plan.run, self.machines[0].home.path) if plan.has_organizer else plan.run
+        self.undialable = {each.peer_id for each in self.machines if not each.plan.is_dialable}
+        self.run = self.machines[0].create_run() if plan.has_organizer else plan.run
 
     async def partition(self, group: Sequence[int], duration_s: float) -> None:
         """Cut a group of machines off from the others for some time."""
@@ -87,6 +90,31 @@ class World:
         finally:
             await network.close()
         self.history.exports.append(ExportResult(donor.life, began_s, self.history.now_s, held, {**held, **downloaded}))
+
+    async def export_swarm(self) -> None:
+        """Export the model on which a sample of the peers agrees."""
+
+        def copy_models() -> list[Model]:
+            return [each.process.copy_model() for each in self.machines if each.process is not None]
+
+        began_s = self.history.now_s
+        held = copy_models()
+        network = MemoryNetwork(self.hub, f"exporter-{next(self._exports)}")
+        members = MemberList(network, self.run, is_client=True)
+        layout = BlockLayout.of(state_of(self.plan.task.build_model(0), self.plan.share_frozen), is_exact=True)
+        await network.start(lambda _: asyncio.sleep(0))
+        try:
+            await members.refresh_amendment()
+            found = await WeightsFetcher(self.run, layout, members, None, self.folder, search_s=0.0).fetch()
+        except PeerError as error:
+            self.history.note("exporter", "message", f"failed: {error}")
+            return
+        finally:
+            await network.close()
+        self.history.note("exporter", "message", f"{found}: {found.warnings}")
+        if not found.warnings:
+            exported = {name: each.clone() for name, each in found.weights.items()}
+            self.history.swarm_exports.append(SwarmExport(began_s, self.history.now_s, held + copy_models(), exported))
 
     def record_groups(self) -> None:
         """Record who can reach whom. Call this method after anything has changed."""
@@ -125,6 +153,25 @@ class Machine:
         """Whether the last process has ended with an exception."""
         return bool(self.lives) and self.lives[-1].ending == "failed"
 
+    @property
+    def is_serving(self) -> bool:
+        """Whether the peer has finished, and stays online only to serve the final model."""
+        return self.process is not None and self.process.life.phase_at(math.inf) == "serving"
+
+    def create_run(self) -> peer.Run:
+        """Sign the run in this machine's home, at the time that its clock shows."""
+        process = _SkewedProcess(f"{self.plan.name} signs", self.plan.clock_error_s)
+        return process.context.run(peer.create_run, self.world.plan.run, self.home.path)
+
+    def restore_keys(self) -> None:
+        """Replace the home of the organizer with one that has only its keys."""
+        old = self.home
+        self.home = Home(self.world.folder / "restored")
+        self.home.create()
+        for key in (old.organizer_key, old.identity_key):
+            shutil.copy(key, self.home.path)
+        self.create_run()
+
     def start(self) -> None:
         """Start the script, unless it is running."""
         if self.process is None:
@@ -162,7 +209,7 @@ class Machine:
     def _apply_conditions(self) -> None:
         if self.conditions["paused"]:
             self.home.pause()
-            os.utime(self.home.pause_file, (runtime.time(), runtime.time()))
+            os.utime(self.home.pause_file, (runtime.time() + self.plan.clock_error_s,) * 2)
         else:
             self.home.resume()
         if (process := self.process) is not None:
@@ -174,17 +221,31 @@ class Machine:
         self.world.record_groups()
 
 
-class Process(VirtualProcess):
+class _SkewedProcess(VirtualProcess):
+    """A process whose system clock is wrong."""
+
+    def __init__(self, name: str, clock_error_s: float) -> None:
+        super().__init__(name)
+        self._clock_error_s = clock_error_s
+
+    def time(self) -> float:
+        return super().time() + self._clock_error_s
+
+
+class Process(_SkewedProcess):
     """Runs the training script once, and records what it observes in a `Life`."""
 
     def __init__(self, machine: Machine, life: Life) -> None:
-        super().__init__(life.name)
+        super().__init__(life.name, machine.plan.clock_error_s)
         world = machine.world
         self.machine = machine
         self.life = life
         self.history = world.history
         self.max_job_s = machine.plan.max_job_s
         self.model = world.plan.task.build_model(machine.index)
+        momentum = world.plan.momentum
+        trained = [each for each in self.model.values() if each.requires_grad]
+        self.inner = torch.optim.SGD(trained, lr=LR * (1 - momentum), momentum=momentum)
         self.network = _FaultyNetwork(self)
         self.swarm = peer.Swarm(
             world.run,
@@ -193,6 +254,7 @@ class Process(VirtualProcess):
             network=self.network,
             on_event=self._log,
             serve=machine.plan.serve,
+            link=str(world.run.link()) if machine.plan.uses_link else None,
         )
         life.resumable = self._read_checkpoint()
         world.processes.append(self)
@@ -242,6 +304,7 @@ class Process(VirtualProcess):
         if not self.is_alive:
             return
         if error is None:
+            self._record_momentum()
             self.life.is_one_model = self.swarm.is_one_model
             self.life.model = self.copy_model() if self.life.progress else None
         else:
@@ -253,8 +316,10 @@ class Process(VirtualProcess):
         plan = self.history.plan
         script = self.machine.plan
         generator = torch.Generator().manual_seed(self.rng.getrandbits(63))
-        inner = torch.optim.SGD([each for each in self.model.values() if each.requires_grad], lr=LR)
-        opt = peer.Optimizer(self.swarm, self.model, inner, eval_fn=self._eval_fn(), share_frozen=plan.share_frozen)
+        opt = peer.Optimizer(
+            self.swarm, self.model, self.inner, eval_fn=self._eval_fn(), share_frozen=plan.share_frozen
+        )
+        self._record_momentum()
         for step in count():
             if self.is_alive:
                 self.life.progress.append((self.history.now_s, self._measure_progress()))
@@ -269,6 +334,10 @@ class Process(VirtualProcess):
             opt.step(loss=loss)
             opt.zero_grad()
         opt.finish()
+
+    def _record_momentum(self) -> None:
+        buffers = [each.get("momentum_buffer") for each in self.inner.state.values()]
+        self.life.momentum.append(sorted(float(each.sum()) for each in buffers if each is not None))
 
     def _eval_fn(self) -> Any:
         plan = self.history.plan
@@ -316,12 +385,15 @@ class _FaultyNetwork(MemoryNetwork):
         self._process.raise_if_faulty("publish")
         return await super().publish(member)
 
-    async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
+    async def members(self, run_id: str, everyone: bool = False, including: Collection[str] = ()) -> list[Member]:
         self._process.raise_if_faulty("members")
-        return await super().members(run_id, everyone)
+        return await super().members(run_id, everyone, including)
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
         self._process.raise_if_faulty("dial")
+        if address.rpartition(":")[0] in self._process.machine.world.undialable:
+            await asyncio.sleep(timeout_s)
+            raise Unreachable(f"{address} does not answer")
         return await super().dial(address, timeout_s)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -196,8 +197,8 @@ async def test_a_peer_whose_partner_has_said_goodbye_ends_with_the_model_of_the_
 
 
 async def test_peers_that_crash_one_after_another_are_forgotten(tmp_path: Path) -> None:
-    _, (ann, ben, *others) = start(tmp_path, "ann ben cat dan", replace(RUN, rounds=36))
-    for script, round in zip(others, (2, 18), strict=True):
+    _, (ann, ben, *others) = start(tmp_path, "ann ben cat dan", replace(RUN, rounds=12, round_seconds=25))
+    for script, round in zip(others, (1, 7), strict=True):
         await script.reach(round)
         await script.crash()
     await assert_one_model(ann, ben)
@@ -215,8 +216,8 @@ async def test_only_the_majority_of_a_partition_succeeds(tmp_path: Path, cut_off
 @pytest.mark.slow
 async def test_peers_that_know_only_a_sample_of_the_swarm_end_on_one_model(tmp_path: Path) -> None:
     class SamplingNetwork(MemoryNetwork):
-        async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
-            records = await super().members(run_id, everyone)
+        async def members(self, run_id: str, everyone: bool = False, including: Collection[str] = ()) -> list[Member]:
+            records = await super().members(run_id, everyone, including)
             return runtime.rng().sample(records, min(6, len(records)))
 
     hub = MemoryHub()

@@ -222,7 +222,7 @@ def test_a_manifest_needs_the_signature_of_its_organizer(tmp_path: Path) -> None
     file.write_text(signed.to_toml())
     assert Manifest.load(file) == signed
     forged = dataclasses.replace(signed, seed=7)
-    signature = other.sign(SIGNED_PREFIX + forged.canonical().encode()).hex()
+    signature = other.sign(SIGNED_PREFIX + forged.canonical().encode() + bytes(8)).hex() + "00" * 8
     for run in (forged, dataclasses.replace(forged, signature=""), dataclasses.replace(forged, signature=signature)):
         file.write_text(run.to_toml())
         with pytest.raises(ConfigError, match=r"run.toml': the organizer's signature is invalid"):

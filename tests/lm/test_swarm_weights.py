@@ -29,7 +29,7 @@ from peer.lm.loading import load_weights
 from peer.lm.manifest import Manifest
 from peer.lm.model_card import model_card
 from peer.lm.model_source import ModelSource
-from peer.lm.swarm_weights import WeightsFetcher
+from peer.lm.swarm_weights import WeightsFetcher, export_layout
 from peer.lm.verification import Verifier
 from peer.membership.member_list import MemberList
 from peer.simulation.memory_network import MemoryHub
@@ -95,13 +95,15 @@ async def serve(hub: MemoryHub, run: Manifest = RUN, round: int = 10, /, **model
 
 
 async def fetch(
-    hub: MemoryHub, count: int = 3, measure: bool = True, run: Manifest = RUN, amendment: Amendment | None = None
+    hub: MemoryHub, count: int | None = 3, measure: bool = True, run: Manifest = RUN, amendment: Amendment | None = None
 ) -> ModelSource:
     """Fetch weights as a client that does not participate in the run."""
     members = MemberList(await start_client(hub, "client"), run)
     members.amendments.current = amendment or Amendment()
     with tempfile.TemporaryDirectory() as folder:
-        found = await WeightsFetcher(run, members, verifier() if measure else None, Path(folder), 0.0).fetch(count)
+        found = await WeightsFetcher(
+            run, export_layout(run), members, verifier() if measure else None, Path(folder), 0.0
+        ).fetch(count)
         assert not list(Path(folder).iterdir())
     return found
 
@@ -219,7 +221,7 @@ async def test_noise_from_the_peer_with_the_highest_work_weight_is_not_exported(
     await eve.publish(11, work_weight=1e15)
     found = await fetch(hub, count, measure)
     assert_honest(found)
-    assert "eve" not in agreeing(found) and found.agreeing == min(peers, count)
+    assert "eve" not in agreeing(found) and 0 <= found.agreeing - min(peers, count) <= 1  # The number of models is odd.
 
 
 async def test_a_nearby_model_with_the_lowest_loss_does_not_win() -> None:
@@ -353,3 +355,27 @@ async def test_a_slow_peer_is_awaited_if_it_is_the_only_one_but_not_forever() ->
     with pytest.raises(Unreachable, match="too slowly"):
         await fetch(hub)
     assert any("skipping peer ann" in message for message in messages)
+
+
+# ---------------------------------------------------------------- the default sample
+
+
+@pytest.mark.parametrize(("peers", "downloads"), [(1, 1), (3, 3), (8, 5), (30, 5)])
+async def test_an_honest_swarm_is_exported_from_at_most_five_peers(peers: int, downloads: int) -> None:
+    hub = MemoryHub()
+    await serve(hub, **{f"peer{number}": honest(number) for number in range(peers)})
+    found = await fetch(hub, None, measure=False)
+    assert len(found.peers) == downloads and found.vote and found.vote.is_majority
+
+
+@pytest.mark.parametrize("peers", [8, 20])
+async def test_two_colluders_never_supply_the_model(peers: int) -> None:
+    hub = MemoryHub()
+    crafted = with_noise(trained(), 5e-3, 99)
+    await serve(hub, eve=crafted, mal=crafted, **{f"peer{number}": honest(number) for number in range(peers - 2)})
+    met = Counter[int]()
+    for _ in range(20):
+        found = await fetch(hub, None, measure=False)
+        met[len({"eve", "mal"} & {each.peer_id for each in found.peers})] += 1
+        assert not agreeing(found) & {"eve", "mal"} and not found.warnings
+    assert met[2]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
@@ -35,9 +36,9 @@ class CountingNetwork(MemoryNetwork):
         self.published += 1
         return await super().publish(member)
 
-    async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
+    async def members(self, run_id: str, everyone: bool = False, including: Collection[str] = ()) -> list[Member]:
         self.read += 1
-        return await super().members(run_id, everyone)
+        return await super().members(run_id, everyone, including)
 
 
 async def test_claims_are_published_with_the_record_without_extra_publications() -> None:
@@ -119,3 +120,14 @@ def test_without_a_valid_file_there_is_no_list(tmp_path: Path) -> None:
     for text in (whole[:-1], "[]", '{"time_s": 1, "count": 1, "peers": [{}]}', without_time, "[" * 100_000):
         file.write_text(text)
         assert member_list.read(file) is None
+
+
+async def test_a_swarm_that_seems_small_is_read_completely_even_if_some_members_use_more_keys() -> None:
+    hub = MemoryHub(uses_keys=True)
+    for number in range(24):
+        size = 30.0 if number % 3 == 0 else 18.0
+        record = Member("run", f"peer{number}", ("host:1",), 0, 0, hub.now() + 60, swarm_size=size)
+        hub.records["run", record.peer_id] = record
+    network = MemoryNetwork(hub, "reader")
+    network.swarm_size("run").size = 18.0
+    assert len({each.peer_id for each in await network.members("run")}) == 24

@@ -78,7 +78,9 @@ def test_a_restored_home_has_the_same_ports_and_cannot_erase_earlier_amendments(
     for key in lost.path.glob("*.key"):
         shutil.copy(key, restored.path)
     for _ in range(2):
-        assert create_run(tiny_run(), restored.path, invitation_only) == run
+        again = create_run(tiny_run(), restored.path, invitation_only)
+        assert again.link() == run.link() and again.signature_valid and not again.start_s(Amendment())
+    assert create_run(tiny_run(), lost.path, invitation_only) == run
     first, placeholder = (AmendmentStore(run, each.amendment(run.run_id)).current for each in (lost, restored))
     assert placeholder.version < first.version and placeholder.access == first.access
     assert placeholder.access.is_invitation_only == invitation_only

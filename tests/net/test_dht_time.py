@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import math
 import time
+from functools import partial
+from itertools import product
 
 import pytest
 
+from peer.net.addresses import parse_multiaddr
 from peer.net.dht_time import MAX_TIME_SOURCES, REFRESH_S, DhtClock, clock_warning, dht_time
 from tests.net.discovery import StartNode, find_each_other, local, wait_until
 
@@ -69,7 +72,17 @@ def test_some_neighbors_are_asked_for_their_time_at_intervals() -> None:
     assert node.clock.due_neighbors(many) == []
     assert node.clock.due_neighbors([*many[1:], "new"]) == [many[MAX_TIME_SOURCES]], "in place of one that is gone"
     node.passed_s = REFRESH_S + 1
-    assert len(node.clock.due_neighbors(many)) == MAX_TIME_SOURCES
+    assert node.clock.due_neighbors(first) == [first[0], *first[1:]]
+
+
+def test_strangers_do_not_keep_a_node_from_asking_its_sources() -> None:
+    node = NodeClock(DAY_S)
+    neighbors = [*(f"stranger {number}" for number in range(100)), "ann", "ben"]
+    while due := node.clock.due_neighbors(neighbors):
+        for neighbor in due:
+            node.clock.record_time(neighbor, None if "stranger" in neighbor else TRUE_S)
+    assert node.clock.update() and node.clock.now() == TRUE_S
+    assert node.clock.due_neighbors(neighbors)[:2] == ["ann", "ben"]
 
 
 def test_clock_overrides_the_system_clock_only_where_it_is_used() -> None:
@@ -107,3 +120,25 @@ async def test_swarms_with_different_times_agree_on_one_when_they_merge(start: S
     await wait_until(lambda: find_each_other([a, c]))
     d = await start("d", bootstraps=[*local(b), *local(a)])
     await wait_until(lambda: find_each_other([a, b, c, d]))
+
+
+@pytest.mark.realtime
+async def test_only_nodes_with_the_link_set_the_time(start: StartNode) -> None:
+    secret = "11" * 16
+    bootstrap = await start("bootstrap", secret=None)
+    ann, ben = [await start(name, bootstraps=local(bootstrap), secret=secret) for name in ("ann", "ben")]
+    honest = [bootstrap, ann, ben]
+    strangers = [await start(f"eve{at}", clock=machine_clock(DAY_S), secret=None) for at in range(4)]
+    for stranger, node in product(strangers, honest):
+        await stranger.join(parse_multiaddr(local(node)[0]))
+    for node in honest:
+        assert node._node is not None
+        await wait_until(partial(lambda found: len(found.neighbors) == 6, node._node))
+        await node._node.sync_clock()
+    assert all(abs(node.now() - time.time()) < 10 for node in honest)
+    assert all(each.now() > time.time() + DAY_S / 2 for each in strangers)
+    late = await start("late", clock=machine_clock(-DAY_S), secret=secret)
+    for node in (strangers[0], ann, ben):
+        await late.join(parse_multiaddr(local(node)[0]))
+    await wait_until(lambda: abs(late.now() - time.time()) < 10)
+    assert list(ann.bootstrap_ids) == [bootstrap._credentials.peer_id]

@@ -13,11 +13,9 @@ from peer.errors import Unreachable
 from peer.net.base import Stream
 from peer.net.limits import (
     BURST_BYTES,
-    FIRST_MESSAGE_TIMEOUT_S,
     MAX_INCOMING_STREAMS,
     MAX_STREAMS_PER_MINUTE,
     MAX_STREAMS_PER_PEER,
-    MIN_FIRST_MESSAGE_TIMEOUT_S,
     REMEMBERED_PEERS,
     ConnectionLimiter,
     RateLimits,
@@ -153,13 +151,6 @@ def test_a_busy_peer_is_remembered_among_many_others() -> None:
 def test_a_peer_relays_with_a_quarter_of_its_upload_limit() -> None:
     rates = [RateLimits(), RateLimits(max_upload=8e6), RateLimits(relay=False)]
     assert [each.relay_bits_per_s for each in rates] == [20e6, 2e6, 0.0]
-
-
-def test_first_message_timeout_shrinks_under_load() -> None:
-    most = MAX_INCOMING_STREAMS // MAX_STREAMS_PER_PEER
-    timeouts_s = [limiter_with(peers).first_message_timeout_s for peers in range(most + 1)]
-    assert timeouts_s == sorted(timeouts_s, reverse=True)
-    assert (timeouts_s[0], timeouts_s[-1]) == (FIRST_MESSAGE_TIMEOUT_S, MIN_FIRST_MESSAGE_TIMEOUT_S)
 
 
 # ---------------------------------------------------------------- rate limits of a transport

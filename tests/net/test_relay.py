@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import grpc.aio
 import pytest
 
+from peer.core.access import make_ticket
 from peer.errors import Unreachable
 from peer.identity import Identity
 from peer.net import nat_traversal, relay
@@ -38,10 +39,11 @@ class Node:
 
 
 @asynccontextmanager
-async def node(bits_per_s: float = 1e10) -> AsyncIterator[Node]:
-    transport = GrpcTransport(Identity.generate())
-    server = RelayServer(transport, bits_per_s)
-    found = Node(transport, server, NatTraversal(transport, server))
+async def node(bits_per_s: float = 1e10, secret: str = "") -> AsyncIterator[Node]:
+    identity = Identity.generate()
+    transport = GrpcTransport(identity)
+    server = RelayServer(transport, bits_per_s, secret)
+    found = Node(transport, server, NatTraversal(transport, server, make_ticket(secret, identity.peer_id)))
     await transport.start(echo, relay=server)
     try:
         yield found
@@ -233,3 +235,24 @@ async def test_disabled_relay_refuses_registration_but_dials_back() -> None:
 )
 def test_observed_address_is_parsed_from_the_grpc_peer(peer: str, seen: str) -> None:
     assert seen_address(peer) == seen
+
+
+async def test_the_relay_of_a_run_serves_only_those_who_have_its_link() -> None:
+    secret = "11" * 16
+    async with node(secret=secret) as hub, node(secret=secret) as ann, node(secret=secret) as ben, node() as eve:
+        confirmed = asyncio.Future[None]()
+        await asyncio.wait_for(eve.traversal.register(hub.address, confirmed), S)
+        assert not confirmed.done()
+        with pytest.raises(Unreachable):
+            await eve.traversal.dial_back(hub.address, eve.transport.port)
+        connection = await eve.traversal._open(hub.address)
+        with pytest.raises(Unreachable):
+            await asyncio.wait_for(connection.connect(bytes(relay.TOKEN_BYTES)), relay.CONNECT_TIMEOUT_S / 2)
+        await connection.close()
+        async with registered(ann, hub) as address:
+            with pytest.raises(Unreachable):
+                await eve.traversal.dial(address, S)
+            stream = await ben.traversal.dial(address, S)
+            await stream.send(HELLO, S)
+            assert await stream.receive(S) is not None
+            await stream.close()

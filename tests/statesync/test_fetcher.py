@@ -82,9 +82,7 @@ async def start_trained(hub: MemoryHub, run: Run = RUN, **rounds: int) -> list[F
 
 
 def blamed(joiner: Joiner) -> set[str]:
-    return {
-        name for name in ("ann", "ben", "cat", "eve") if joiner.sync._rejections.is_resting(name, runtime.monotonic())
-    }
+    return {name for name in ("ann", "ben", "cat", "eve") if joiner.sync._backoff.is_resting(name, runtime.monotonic())}
 
 
 # ---------------------------------------------------------------- several donors

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from peer.core.fingerprint import SIZE, Fingerprint
 from peer.core.summary import RoundLimits, StateSummary
 from peer.core.validation import Validation
+from peer.membership.quorum import Presence, Quorum, Voter
 from peer.statesync.recovery import RecoveryPolicy
 from peer.statesync.replacement import Losses, SwarmView, decide_replacement, find_groups
 
@@ -28,14 +29,19 @@ def final(position: float, round: int = ROUNDS) -> StateSummary:
     return replace(at(round), is_done=True, is_final=True, fingerprint=Fingerprint((position,) * SIZE, (0.0,) * SIZE))
 
 
-def view(own: StateSummary, *others: StateSummary, generation: int = 0) -> SwarmView:
-    """The other peers have the ids "0", "1" and so on. The first one is the organizer's."""
+def view(own: StateSummary, *others: StateSummary, generation: int = 0, silent: int = 0) -> SwarmView:
+    """The other peers have the ids "0", "1" and so on.
+
+    The first one is the organizer's. `silent` more are cut off.
+    """
 
     def progress(round: int, tokens: int) -> float:
         return max(round / ROUNDS, tokens / BUDGET)
 
     named = {str(number): other for number, other in enumerate(others)}
-    return SwarmView(own, named, RoundLimits(LAG, 1.0), progress, generation, "0", (0.0,) * SIZE)
+    voters = {name: Voter(each, Presence.ONLINE) for name, each in named.items()}
+    voters |= {f"silent {number}": Voter(at(1), Presence.SILENT) for number in range(silent)}
+    return SwarmView(own, named, Quorum(known=voters), RoundLimits(LAG, 1.0), progress, generation, "0", (0.0,) * SIZE)
 
 
 def outcome(swarm: SwarmView, losses: tuple[float, float] | None) -> tuple[str, int]:
@@ -77,6 +83,29 @@ CASES = {
     "a newcomer and untrained weights at the end": (view(FRESH, final(1.0)), (INITIAL_LOSS,) * 2, "keep", 0),
     "a newcomer and a finished run": (view(FRESH, final(1.0)), (INITIAL_LOSS, 2.0), "replace", ROUNDS),
     "a missed end": (view(at(998), final(1.0), final(1.0)), (2.0, 2.1), "replace", ROUNDS),
+    "a missed end, with one of three gone": (
+        view(replace(at(ROUNDS), is_done=True), final(1.0), silent=1),
+        (2.0, 2.1),
+        "replace",
+        ROUNDS,
+    ),
+    "a worse final model of those who answer": (view(at(998), *[final(1.0)] * 2, silent=3), (2.0, 2.1), "keep", 998),
+    "a better final model of those who answer": (
+        view(at(998), *[final(1.0)] * 2, silent=3),
+        (2.0, 1.9),
+        "replace",
+        ROUNDS,
+    ),
+    "the word of those who answer, near the end": (view(at(9), at(998), at(998), silent=2), (2.0, 2.0), "keep", 9),
+    "the word of a majority, near the end": (view(at(9), at(998), at(998)), (2.0, 2.0), "replace", 998),
+    "the word of one member among newcomers": (view(FRESH, *[FRESH] * 6, at(998)), (2.0, 2.0), "keep", 0),
+    "an empty hash among the donors": (view(FRESH, at(9, init_hash=""), at(20), at(20)), None, "replace", 20),
+    "a rollback from those who answer": (
+        view(at(90), at(90), *[at(9, generation=7)] * 2, generation=7, silent=2),
+        None,
+        "no download",
+        90,
+    ),
     "the same final model": (view(final(1.0), final(1.0), final(1.0)), None, "no download", ROUNDS),
     "the larger group of initial weights": (view(at(1), *[at(1, init_hash="b")] * 2), None, "replace", 1),
     "the smaller group of initial weights": (view(at(1), at(1), at(9, init_hash="0")), None, "no download", 1),
@@ -120,7 +149,7 @@ def test_a_minority_decides_neither_the_round_nor_the_tokens_of_a_peer_that_catc
     honest: list[StateSummary], liars: list[StateSummary], own: StateSummary
 ) -> None:
     (group,) = find_groups(view(own, *honest, *liars[: len(honest) - 2]))
-    assert group.is_majority
+    assert group.is_majority and group.summary.init_hash == "a"
     assert group.holders >= {str(number) for number in range(len(honest))}
     assert 100 <= group.summary.round <= 102
     assert min(each.tokens for each in honest) <= group.summary.tokens <= max(each.tokens for each in honest)

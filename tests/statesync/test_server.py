@@ -58,8 +58,9 @@ async def request_state(donor: FakeDonor, name: str, **options: Any) -> tuple[St
 async def download(donor: FakeDonor, path: Path, is_exact: bool, progress: Progress = lambda *_: None) -> State:
     file = StateFile(path, BlockLayout.of(donor.state, is_exact))
     attempt = Download(await start_client(donor.hub, "ben"), RUN, file, progress)
-    await attempt.fetch_from(ANN)
-    return attempt.state(ANN)
+    member = ANN.with_summary(donor.replica.summary)
+    await attempt.fetch_from(member)
+    return attempt.state(member)
 
 
 def copy_weights(donor: FakeDonor) -> Tensors:

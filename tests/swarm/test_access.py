@@ -103,7 +103,7 @@ async def test_strangers_with_the_definition_are_not_members_even_if_they_are_mo
     await swarm.train(3, "ann", "ben")
     for name, other in (("ann", "ben"), ("ben", "ann")):
         assert swarm.events(name, "start")[0]["round"] == 0
-        assert [each.peer_id for each in swarm.members(name).records] == [other]
+        assert [each.peer_id for each in swarm.members(name).live] == [other]
         assert {each["partner"] for each in swarm.events(name, "exchange")} == {other}
         assert swarm.networks[name].swarm_size(swarm.run.run_id).size == 2
     await swarm.stop()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -54,9 +54,9 @@ class HeldNetwork(MemoryNetwork):
         await self._pass("start")
         await super().start(serve)
 
-    async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
+    async def members(self, run_id: str, everyone: bool = False, including: Collection[str] = ()) -> list[Member]:
         await self._pass("members")
-        return await super().members(run_id, everyone)
+        return await super().members(run_id, everyone, including)
 
     async def withdraw(self, member: Member) -> None:
         await self._pass("withdraw")

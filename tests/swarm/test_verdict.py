@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import combinations
 
 import pytest
@@ -12,7 +13,8 @@ from peer.core.fingerprint import SIZE, Fingerprint
 from peer.core.liveness import LIFE_S
 from peer.core.member import Claims, Member
 from peer.core.summary import StateSummary
-from peer.swarm.verdict import Quorum
+from peer.membership.quorum import Quorum
+from peer.swarm.verdict import has_agreed, judge
 
 ORIGIN = (0.0,) * SIZE
 
@@ -30,9 +32,11 @@ def record(name: str, summary: StateSummary | None = None, has_left: bool = Fals
 
 
 def observe(*member_lists: list[Member]) -> Quorum:
+    """Return the quorum after reading each list, at intervals in which a silent member is forgotten."""
     quorum = Quorum()
-    for records in member_lists:
-        quorum = quorum.observe(records, 0.0)
+    for index, records in enumerate(member_lists):
+        now_s = 2 * LIFE_S * index
+        quorum = quorum.observe([replace(each, expires_s=now_s + each.expires_s) for each in records], now_s)
     return quorum
 
 
@@ -63,17 +67,17 @@ STOPPED = StateSummary(is_done=True)
 )
 def test_one_model_is_reported_only_with_a_majority(member_lists: list[list[Member]], is_one_model: bool) -> None:
     quorum = observe(*member_lists)
-    assert quorum.judge(model(), ORIGIN).is_one_model == is_one_model
-    assert Quorum.from_state_dict(quorum.state_dict()).judge(model(), ORIGIN).is_one_model == is_one_model
+    assert judge(quorum, model(), ORIGIN).is_one_model == is_one_model
+    assert judge(Quorum.from_state_dict(quorum.state_dict()), model(), ORIGIN).is_one_model == is_one_model
 
 
 def test_a_goodbye_no_longer_counts_after_an_absence() -> None:
     quorum = observe([BEN], [record("ben", STOPPED, has_left=True)])
-    assert not quorum.after_absence().judge(model(), ORIGIN).is_one_model
+    assert not judge(quorum.after_absence(), model(), ORIGIN).is_one_model
 
 
 @pytest.mark.parametrize(
-    ("others", "has_agreed"),
+    ("others", "is_over"),
     [
         ([], True),
         ([model(0.001, False), model(0.002, False)], True),
@@ -83,9 +87,9 @@ def test_a_goodbye_no_longer_counts_after_an_absence() -> None:
         ([model(0.015), StateSummary(), StateSummary()], False),
     ],
 )
-def test_averaging_ends_when_all_agree_or_a_majority_has_given_up(others: list[StateSummary], has_agreed: bool) -> None:
+def test_averaging_ends_when_all_agree_or_a_majority_has_given_up(others: list[StateSummary], is_over: bool) -> None:
     quorum = observe([record(str(index), each) for index, each in enumerate(others)])
-    assert quorum.has_agreed(model(is_final=False), ORIGIN) == has_agreed
+    assert has_agreed(quorum, model(is_final=False), ORIGIN) == is_over
 
 
 @given(st.lists(st.integers(0, 2), min_size=2, max_size=9))
@@ -94,17 +98,8 @@ def test_two_sides_of_a_partition_are_never_both_confirmed(sides: list[int]) -> 
         others = [index for index in range(len(sides)) if index != own]
         before = [record(str(index)) for index in others]
         after = [record(str(index), model(sides[index])) for index in others if sides[index] == sides[own]]
-        return observe(before, after, after).judge(model(sides[own]), ORIGIN).is_one_model
+        return judge(observe(before, after, after), model(sides[own]), ORIGIN).is_one_model
 
     confirmed = [index for index in range(len(sides)) if is_confirmed(index)]
     assert all(sides[one] == sides[other] for one, other in combinations(confirmed, 2))
     assert confirmed == [index for index, side in enumerate(sides) if 2 * sides.count(side) > len(sides)]
-
-
-def test_a_large_swarm_is_judged_by_its_latest_sample() -> None:
-    quorum = Quorum()
-    for first in range(0, 400, 40):
-        quorum = quorum.observe([record(str(index)) for index in range(first, first + 40)], 0.0, is_sample=True)
-    assert not quorum.observe([], 0.0, is_sample=True).judge(model(), ORIGIN).is_one_model
-    sample = [record(str(index), model()) for index in range(40)]
-    assert quorum.observe(sample, 0.0, is_sample=True).judge(model(), ORIGIN).is_one_model

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
@@ -40,7 +41,7 @@ class GrpcNetwork(FaultyNetwork):
         self._transport = GrpcTransport(identity_of(host))
         self._addresses = addresses
 
-    async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
+    async def members(self, run_id: str, everyone: bool = False, including: Collection[str] = ()) -> list[Member]:
         found = []
         for host, address in enumerate(self._addresses):
             identity = identity_of(host)

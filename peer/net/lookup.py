@@ -1,0 +1,53 @@
+"""Look up the records of a run under the keys that `peer.net.dht_keys` assigns to them."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Awaitable, Callable, Collection, Sequence
+
+from peer.core.member import Member
+from peer.net.dht_keys import MAX_PER_KEY, Random, SwarmSize, key_of, number_of_keys
+
+KEYS_AT_ONCE = 64
+"""Number of concurrent key lookups when reading more than a sample."""
+
+MAX_KEY_RATIO = 4
+"""While a small swarm grows, a lookup also reads the keys of members that use up to this many times as many."""
+
+ReadKeys = Callable[[Sequence[int], bool], Awaitable[list[list[Member]]]]
+"""Returns the records under each key that has not timed out. The second argument is whether to merge all replicas."""
+
+
+async def look_up(
+    read_keys: ReadKeys,
+    swarm: SwarmSize,
+    random: Random,
+    now: Callable[[], float],
+    everyone: bool = False,
+    including: Collection[str] = (),
+) -> list[Member]:
+    """Return the records of a few random keys, and update `swarm`. See `Network.members` for the last arguments."""
+    found: list[Member] = []
+    is_done = False
+    while not is_done:
+        # In a small swarm, all replicas are read because a single node may be missing some records.
+        thorough = swarm.is_counted
+        if not (read := await read_keys(swarm.next_keys(random), thorough)):
+            break
+        swarm.record_read([record for records in read for record in records], len(read), now())
+        shuffled = [random.sample(records, len(records)) for records in read]
+        found = [each for records in shuffled for each in heapq.nlargest(MAX_PER_KEY, records, swarm.is_member)]
+        is_done = thorough if swarm.is_counted else bool(found)
+    # Other peers may have another estimate of the swarm size, and so use other keys.
+    keys = sorted({key_of(peer_id, factor * swarm.size) for peer_id in including for factor in (0.5, 1, 2)})
+    if swarm.is_counted:
+        own = number_of_keys(swarm.size)
+        used = max((number_of_keys(each.swarm_size) for each in found if swarm.is_member(each)), default=own)
+        keys = list(range(own, min(used, MAX_KEY_RATIO * own)))
+    if everyone and found:
+        keys = list(range(number_of_keys(2 * swarm.size)))
+        found = []
+    for first in range(0, len(keys), KEYS_AT_ONCE):
+        read = await read_keys(keys[first : first + KEYS_AT_ONCE], swarm.is_counted)
+        found += [record for records in read for record in records]
+    return found

@@ -1,0 +1,113 @@
+"""`peer.statesync.replacer`: a replaced state is complete, and keeps what belongs to the peer itself."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+import peer
+from peer.core.fingerprint import SIZE
+from peer.core.state import State
+from peer.core.summary import StateSummary
+from peer.core.validation import Validation
+from peer.replica.replica import Replica
+from peer.replica.validator import Validator
+from peer.statesync.replacement import Group
+from peer.statesync.replacer import StateReplacer
+
+RUN = peer.Run("replaced", rounds=10, inner_steps=4)
+
+
+def trained_replica(value: float, steps: int, init_hash: str = "a") -> Replica:
+    weight = torch.nn.Parameter(torch.full((3,), value))
+    replica = Replica(RUN, State({"w": weight}, {}, init_hash=init_hash), torch.optim.Adam([weight]))
+    for _ in range(steps):
+        weight.grad = torch.full((3,), value)
+        replica.step()
+    return replica
+
+
+def replacer_of(replica: Replica) -> StateReplacer:
+    return StateReplacer(Validator(replica, None, lambda _: None))
+
+
+def test_a_loaded_state_equals_the_saved_one_in_every_part() -> None:
+    source, target = trained_replica(1.0, 3), trained_replica(2.0, 1, "b")
+    source.set_round(7, 700)
+    source.record_validation(Validation(1.5, 7, "data"))
+    saved = replace(source.capture(), generation=4, shard=5, extra={"cursor": 9})
+    target.end_loop()
+    target.finalize()
+    target.weights_status = "missing"
+    changes = Mock()
+    target.listeners.append(changes)
+    target.load_state(saved)
+    loaded = target.capture()
+    torch.testing.assert_close(
+        [loaded.weights, loaded.anchor, loaded.inner], [saved.weights, saved.anchor, saved.inner]
+    )
+    assert replace(loaded, weights={}, anchor={}, inner={}) == replace(saved, weights={}, anchor={}, inner={})
+    status = target.status
+    assert (status.weights, status.revision, status.is_final, target.clock.steps) == ("trained", 1, False, 0)
+    assert changes.called
+
+
+def test_a_state_without_an_optimizer_resets_the_optimizer() -> None:
+    replica = trained_replica(1.0, 3)
+    replica.load_state(replace(trained_replica(2.0, 1).capture(), inner={}))
+    assert replica.inner_state == {}
+
+
+def test_a_new_round_reopens_a_final_model_and_outdates_what_was_measured_before() -> None:
+    replica = trained_replica(1.0, 1)
+    replica.set_round(RUN.rounds, 40)
+    replica.finalize()
+    changes = Mock()
+    replica.listeners.append(changes)
+    replica.set_round(3, 12)
+    status = replica.status
+    assert (status.round, status.tokens, status.is_final, status.revision, changes.called) == (3, 12, False, 2, True)
+
+
+@pytest.mark.parametrize("init_hash", ["a", "b"])
+def test_an_adopted_state_has_the_voted_round_and_the_peers_own_position(init_hash: str) -> None:
+    replica, donor = trained_replica(1.0, 2), trained_replica(5.0, 3, init_hash)
+    replica.set_shard(3)
+    origin = replica.state.origin
+    state = replace(donor.capture(), round=9, tokens=10**9, shard=8, origin=(7.0,) * SIZE)
+    group = Group(frozenset("bc"), StateSummary(8, tokens=800, init_hash=init_hash), is_majority=True)
+    assert replacer_of(replica).consider(state, group).action == "replace"
+    own = replica.state
+    assert torch.equal(own.weights["w"], donor.state.weights["w"])
+    assert (own.round, own.tokens, own.step, own.work, own.shard) == (8, 800, 2, 2, 3)
+    assert own.origin == (origin if init_hash == "a" else (7.0,) * SIZE)
+
+
+@pytest.mark.parametrize(("is_done", "is_final", "expected"), [(True, True, (9, 90)), (True, False, (6, 60))])
+def test_a_peer_that_is_done_does_not_go_back_to_the_round_of_a_final_model(
+    is_done: bool, is_final: bool, expected: tuple[int, int]
+) -> None:
+    replica = trained_replica(1.0, 2)
+    replica.set_round(9, 90)
+    replica.end_loop()
+    summary = StateSummary(6, tokens=60, init_hash="a", is_done=is_done, is_final=is_final)
+    replacer_of(replica).consider(trained_replica(5.0, 3).capture(), Group(frozenset("bc"), summary, True))
+    assert (replica.state.round, replica.state.tokens) == expected
+
+
+@pytest.mark.parametrize("generation", [0, 4])
+def test_the_old_weights_are_saved_first_and_a_rollback_forgets_the_best_loss(generation: int) -> None:
+    replica = trained_replica(1.0, 2)
+    validator = Validator(replica, None, lambda _: None)
+    monitor = validator.monitor
+    saved: list[float] = []
+    checkpoints = Mock()
+    for method in (checkpoints.keep_replaced, checkpoints.save_in_background):
+        method.side_effect = lambda state: saved.append(round(state.weights["w"][0].item()))
+    StateReplacer(validator, checkpoints).replace_state(
+        replace(trained_replica(5.0, 1).capture(), generation=generation)
+    )
+    assert saved == [1, 5] and (validator.monitor is monitor) == (not generation)
