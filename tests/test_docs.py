@@ -127,6 +127,7 @@ def test_every_scenario_has_a_test_or_says_why_it_has_none() -> None:
     headings = re.findall(r"^## (.+)$", (ROOT / "docs" / "scenarios.md").read_text(), re.MULTILINE)
     scenarios = [row for heading in headings for row in rows("scenarios.md", heading)]
     assert len(scenarios) > 30
+    scenarios += rows("security.md", "Attacks that are tested")
     for failure, behavior, cell in scenarios:
         assert names(cell) <= tests, f"{failure}: {names(cell) - tests}"
         assert names(cell) or "not applicable" in behavior, failure
