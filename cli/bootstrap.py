@@ -12,6 +12,7 @@ import click
 from peer.daemon.config import MODEL, Config
 from peer.identity import Identity
 from peer.net.addresses import is_loopback, parse_multiaddr
+from peer.net.join_link import JoinLink
 from peer.storage.home import HOME, RENEW_S, Home
 from peer.system.signals import run_until_signal
 
@@ -53,7 +54,7 @@ async def _serve(config: Config) -> None:
             await network.start(refuse_stream)
             best, *others = sorted(network.bootstraps, key=_is_loopback)
             home.write_address(best)
-            click.echo(_describe_node(best, others, network.is_isolated))
+            click.echo(_describe_node(best, others, network.is_isolated, config.link))
             for failure in network.bootstrap_failures:
                 if failure.found_key:
                     click.echo(f"The {failure.detail}")
@@ -68,15 +69,17 @@ def _is_loopback(address: str) -> bool:
     return is_loopback(parse_multiaddr(address).host)
 
 
-def _describe_node(best: str, others: list[str], isolated: bool) -> str:
+def _describe_node(best: str, others: list[str], isolated: bool, link: JoinLink | None) -> str:
     lines = [
         "Add this address to the command that starts your run, and then share the run's join link. For example:",
         f"  peer join --model {MODEL} --bootstrap {best}",
     ]
+    if link is not None:
+        lines = [f"This node relays only for the members of run {link.run_id}. Its address is:", f"  {best}"]
     if others:
         lines += ["This node's other addresses:", *(f"  {address}" for address in others)]
     if _is_loopback(best):
         lines += ["These addresses are reachable only from this machine. Set a public address with --announce HOST."]
-    if isolated:
+    if isolated and link is None:
         lines += ["No other bootstrap node is reachable; retrying."]
     return "\n".join(lines)

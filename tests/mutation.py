@@ -27,7 +27,8 @@ import pytest
 import torch
 
 ROOT = Path(__file__).parents[1]
-TIMEOUT_S = 900
+CPU_S, MAX_CPU_S = 100, 900
+"""A mutant that uses more CPU time on its own tests, or on all others, is in an endless loop and counts as caught."""
 
 
 class Target(NamedTuple):
@@ -124,7 +125,7 @@ def survives(mutant: Mutant, tests: str) -> bool:
         is_target = Path(loader.path) == ROOT / "peer" / mutant.target.path
         return compile(mutant.source, loader.path, "exec") if is_target else real(loader, name)
 
-    signal.alarm(TIMEOUT_S)
+    signal.setitimer(signal.ITIMER_PROF, CPU_S if tests == mutant.target.tests else MAX_CPU_S)
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
     with patch.object(SourceFileLoader, "get_code", get_code):
         paths = [str(ROOT / "tests" / each) for each in tests.split()]

@@ -39,7 +39,7 @@ def download_run(link: JoinLink, config: SwarmConfig, folder: Path, home: Home |
     """Download a run's manifest using a join link, and store the run's tokenizer in `folder`.
 
     If `home` is given, the discovered peers are saved in that folder, so that the daemon can start even if the
-    bootstrap node is offline.
+    bootstrap node is offline. Such a daemon also waits until a member is online.
 
     Raises:
         PeerError: If the manifest cannot be downloaded or is invalid.
@@ -49,7 +49,9 @@ def download_run(link: JoinLink, config: SwarmConfig, folder: Path, home: Home |
     options = ClientOptions(
         config.bootstrap, identity=link.identity, known_peers_file=known_peers, listen=config.listen, secret=link.secret
     )
-    run = client_session(options, lambda network: fetch_run_config(network, link, Manifest, folder))
+    run = client_session(
+        options, lambda network: fetch_run_config(network, link, Manifest, folder, waits=home is not None)
+    )
     if run.data.paths:
         raise ConfigError(
             f"run {run.run_id} ({run.name}) refers to the local path {run.data.paths[0]!r}, which is not allowed for "

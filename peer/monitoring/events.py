@@ -284,7 +284,8 @@ class ReachabilityChange(Event):
 class Activity(Event):
     """One of the following fields has changed. Unless the peer is paused, this event is repeated every 10 min.
 
-    phase: "starting" (before the `start` event), "waiting" (for more peers), "training", "stalled" (the training thread
+    phase: "starting" (before the `start` event), "searching" (for a member that has the run's model),
+            "waiting" (for more peers), "training", "stalled" (the training thread
         is long overdue), "syncing" (catching up after a pause, or replacing non-finite weights), "finishing" (final
         averaging), "serving" (the final model) or "leaving" (saving a checkpoint before a pause or an exit)
     peers: number of known live peers, excluding this peer

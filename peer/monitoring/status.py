@@ -406,9 +406,9 @@ def _find_state(status: Status, now_s: float) -> tuple[str, float | None]:
         return "unresponsive", status.renewed
     if status.is_bootstrap:
         return "running", None
-    if status.paused and status.phase not in ("starting", "syncing", "stalled"):
+    if status.paused and status.phase not in ("starting", "searching", "syncing", "stalled"):
         return "paused", _unix_time(status.paused.time)
-    if not status.started and status.phase != "stalled":
+    if not status.started and status.phase not in ("stalled", "searching"):
         return "starting", None
     began_s = _unix_time(status.phase_began)
     if status.phase != "training":
@@ -445,7 +445,7 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
     if not (holder or status.last_event or address):
         raise ConfigError(
             f"no daemon has run in home '{home.path}' yet; start one with: peer join, or use another --home. "
-            "A new daemon is shown once it has found its run"
+            "A new daemon is not shown while it is waiting for a member to send the run's definition"
         )
     if holder is not None and holder.live:
         # Daemons in containers can have the same process id, so the start time in the lock is also compared.
@@ -474,7 +474,11 @@ def _status_before_start(logged: Status, holder: Holder) -> Status:
     """Return the status of a daemon that has not logged a `start` event, omitting what earlier daemons have logged."""
     if logged.phase == "paused" and logged.paused and not _is_before(logged.paused.time, holder):
         return Status(paused=logged.paused)
-    if logged.phase == "stalled" and not _is_before(logged.phase_began, holder):
+    if (
+        logged.phase in ("stalled", "searching")
+        and logged.downloaded is None
+        and not _is_before(logged.phase_began, holder)
+    ):
         return Status(phase=logged.phase, phase_began=logged.phase_began)
     is_current = logged.last_event and not _is_before(logged.last_event, holder)
     return Status(downloaded=logged.downloaded if is_current else None)

@@ -62,7 +62,7 @@ def client_session(options: ClientOptions, work: Callable[[Network], Awaitable[T
 async def _run(options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
     async with connect(options) as network:
         if network.is_isolated:
-            logger.info("cannot reach the swarm; retrying (if this persists, get a new join link or run peer doctor)")
+            logger.info("cannot reach the swarm; retrying (its nodes may be offline; otherwise, run peer doctor)")
         return await work(network)
 
 

@@ -130,7 +130,7 @@ def find_groups(view: SwarmView) -> list[Group]:
         holders = [peer_id for peer_id, each in voters.items() if view.can_average(center, each)]
         is_new = not any(each.holders.intersection(holders) for each in groups)
         has_conceded = is_tied and outclasses(own.validation, center.validation)
-        if holders and is_new and not has_conceded:
+        if is_new and not has_conceded:
             groups.append(_group(view, holders, Stage.DONE)._replace(is_tied=is_tied))
     return groups
 

@@ -11,7 +11,9 @@ import asyncio
 import fcntl
 import hashlib
 import io
+import itertools
 import json
+import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -32,6 +34,7 @@ from peer.run import RESTRICTED, SIGNED_START_BYTES, FetchFile, Run
 from peer.statesync.transfer import IDLE_TIMEOUT_S, check_request, receive_fragments
 from peer.system import runtime, toml
 from peer.system.files import check_bounds
+from peer.system.progress import activity
 from peer.wire.peer_pb2 import Fragment, Message, RunRequest
 
 RUN, SIGNATURE = "run.json", "run.signature"
@@ -40,6 +43,9 @@ MAX_READERS = 8
 
 SEARCH_S, POLL_S = 60.0, 1.0
 """`SEARCH_S` is the timeout for finding a peer that serves the definition. `POLL_S` is the DHT polling interval."""
+
+MAX_POLL_S, QUIET_ATTEMPTS = 10.0, 3
+"""Longest delay between two searches for a swarm that is offline, and the number of searches before a warning."""
 
 REFUSED_S = 10.0
 """Time after which refusals are final. Until then, a new invitation may still be on its way to the peers."""
@@ -52,6 +58,8 @@ DEFINITION_TIMEOUT_S = 600.0
 
 _BUSY = Refusal("busy", "this peer is busy serving the run's definition; retry later")
 _NOT_SERVED = Refusal("run", "the run's manifest does not let peers serve this file; obtain it from its owner")
+
+logger = logging.getLogger(__name__)
 
 RunT = TypeVar("RunT", bound=Run)
 T = TypeVar("T")
@@ -96,7 +104,7 @@ class RunConfigServer:
 
 
 async def fetch_run_config(
-    network: Network, link: JoinLink, kind: type[RunT], folder: Path, search_s: float = SEARCH_S
+    network: Network, link: JoinLink, kind: type[RunT], folder: Path, search_s: float = SEARCH_S, waits: bool = False
 ) -> RunT:
     """Download the definition of a run, trying its peers one at a time.
 
@@ -106,6 +114,7 @@ async def fetch_run_config(
         kind: The class to instantiate, either `Run` or a subclass that interprets the run's task.
         folder: Directory in which attachments are saved, with one subdirectory per peer.
         search_s: Timeout for finding a peer that serves the definition, in seconds.
+        waits: Whether to wait for as long as the DHT is reachable and no member is online.
 
     Raises:
         Unreachable: If no peer sends the definition before the timeout.
@@ -131,10 +140,25 @@ async def fetch_run_config(
             versions = f"peer {member.peer_id[:8]} uses {member.version}, but this machine has {Version()}"
             raise ConfigError(f"{versions}: {error}") from error
 
+    if waits:
+        await _wait_for_member(network, link)
     run = await _ask_peers(network, link, "definition", ask, search_s)
     if run.organizer != link.organizer:
         raise ConfigError(f"the link does not match the organizer of run {run.run_id}; ask for a new link")
     return replace(run, secret=link.secret)
+
+
+async def _wait_for_member(network: Network, link: JoinLink) -> None:
+    with activity("waiting for a member to come online"):
+        for attempt in itertools.count(1):
+            if network.is_isolated or await _find_peers(network, link):
+                return
+            if attempt == QUIET_ATTEMPTS:
+                logger.warning(
+                    "no member of this run is online; waiting for one. A new peer needs the run's definition from a "
+                    "member, even to start over"
+                )
+            await asyncio.sleep(min(attempt * POLL_S, MAX_POLL_S))
 
 
 async def _ask_peers(
@@ -170,8 +194,8 @@ async def _ask_peers(
         await asyncio.sleep(POLL_S)
     require_compatible(found)
     if network.is_isolated:
-        advice = f"check this machine's connection, or ask for a newer join link.{describe_proxy()}"
-        raise Unreachable(f"the swarm is unreachable; {advice}")
+        advice = "try again when a member is online, check this machine's connection, or ask for a newer join link."
+        raise Unreachable(f"the swarm is unreachable; {advice}{describe_proxy()}")
     raise Unreachable(
         f"no peer of run {link.run_id} sent the run's {what} ({why}); try again when peers are online, or ask for a "
         "newer join link"

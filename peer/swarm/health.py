@@ -38,6 +38,7 @@ class Phase(StrEnum):
 
     PAUSED = "paused"
     STARTING = "starting"
+    SEARCHING = "searching"
     SYNCING = "syncing"
     WAITING = "waiting"
     TRAINING = "training"

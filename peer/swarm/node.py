@@ -45,6 +45,7 @@ from peer.net.join_link import JoinLink
 from peer.optim.outer import reset_to_anchor
 from peer.replica.validator import Validator
 from peer.run import Run
+from peer.statesync.run_config import MAX_POLL_S, QUIET_ATTEMPTS
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.swarm.availability import Availability
@@ -65,9 +66,6 @@ TICK_S = 1.0
 
 BOOTSTRAP_TIMEOUT_S = 30.0
 """Time after which a new peer that reaches no bootstrap node goes on without one."""
-
-MAX_SEARCH_PAUSE_S, QUIET_ATTEMPTS = 10.0, 2
-"""Longest delay between two searches for a swarm that is offline, and the number of searches before a warning."""
 
 MAX_SHARD_CHANGES = 4
 """Limit between two pauses. A change restarts reading, so false claims could make this peer repeat its data."""
@@ -311,22 +309,22 @@ class Node:
         record while it waits, so joiners do not take each other for the swarm.
         """
         sync = self._parts.sync
-        detail = (
-            "waiting for a peer that has this run's model; ask a member to come online, or start from round 0 with "
-            "--start-over (in Python, start_over=True)"
-        )
-        for attempt in itertools.count():
-            sync.check_same_model()
-            if sync.has_met_swarm or self.config.start_over:
-                break
-            if attempt == QUIET_ATTEMPTS:
-                logger.warning("%s", detail)
-            with activity(detail):
-                await asyncio.sleep(min(TICK_S * (1 + attempt), MAX_SEARCH_PAUSE_S))
+        with activity("waiting for a member to come online"):
+            for attempt in itertools.count(1):
+                sync.check_same_model()
+                if sync.has_met_swarm or self.config.start_over:
+                    break
+                self._enter(Phase.SEARCHING)
+                if attempt == QUIET_ATTEMPTS:
+                    logger.warning(
+                        "waiting for a member that has this run's model; ask one to come online, or start from round 0 "
+                        "with --start-over (in Python, start_over=True)"
+                    )
+                await asyncio.sleep(min(attempt * TICK_S, MAX_POLL_S))
                 await self.members.refresh_amendment()
-            self._apply_amendment()
-            if await self._gate.run(partial(self._catch_up, False)):
-                return True
+                self._apply_amendment()
+                if await self._gate.run(partial(self._catch_up, False)):
+                    return True
         return False
 
     async def _wait_for_peers(self) -> None:
@@ -659,7 +657,7 @@ class Node:
             if network.is_isolated:
                 why = "No bootstrap node is reachable (still retrying), so this peer starts its own swarm; peers"
             logger.info("%s elsewhere can join with:\n  %s", why, self.info.join_command.format(self.link))
-        if how == "fresh-alone" and config.bootstrap:
+        if how == "fresh-alone" and config.bootstrap and not is_organizer(self.home, self.run):
             logger.warning(
                 "no other peers are online for this run, so training starts at round 0. If the run has already been "
                 "trained, this peer will load the existing model when another peer reconnects."

@@ -373,7 +373,7 @@ class Swarm:
 
         async def fetch() -> Run:
             async with connect(options) as network:
-                return await fetch_run_config(network, link, Run, home.path)
+                return await fetch_run_config(network, link, Run, home.path, waits=True)
 
         stopped = asyncio.Event()
         self._stop_fetching = partial(asyncio.get_running_loop().call_soon_threadsafe, stopped.set)

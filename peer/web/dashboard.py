@@ -55,6 +55,7 @@ def describe_activity(status: Status) -> tuple[str, str]:
     stalled = "It is loading, evaluating, saving, waiting for data, or hung. If this persists, restart the peer."
     return {
         "starting": ("Loading the model, and downloading the latest state from other peers.", ""),
+        "searching": ("Waiting for a member that has the run's model. To train from round 0, add:", "--start-over"),
         "waiting": ("Waiting for more peers to join with:", status.invitation),
         "syncing": (f"Not training: catching up with the swarm for {lasted}.", ""),
         "stalled": (f"Not training: the training loop has been overdue for {lasted}. {stalled}", ""),
@@ -84,7 +85,7 @@ def _describe_end(status: Status, home: str) -> tuple[str, str]:
         return "All rounds are done. Export the model for transformers with:", f"peer export OUT{home}"
     why = "The peer was asked to stop." if status.stopped else "The peer was killed, or its machine was shut down."
     if not status.has_checkpoint:
-        plan = "continue its download of" if status.has_download else "start over or download"
+        plan = "continue its download of" if status.has_download else "ask for"
         why += f" It has no checkpoint, so it will {plan} the model from other peers."
         if status.is_library:
             return f"{why} Run your training script to start it.", ""

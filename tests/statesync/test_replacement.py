@@ -106,6 +106,15 @@ CASES = {
         "no download",
         90,
     ),
+    "a worse final model of those who answer, far ahead": (
+        view(replace(at(900), is_done=True), final(1.0), silent=3),
+        (2.0, 2.1),
+        "keep",
+        900,
+    ),
+    "missing initial weights": (view(replace(FRESH, weights="missing"), FRESH), None, "replace", 0),
+    "a newcomer after a rollback": (view(FRESH, at(90), at(9, generation=7), generation=7), None, "replace", 9),
+    "losses from only half of the peers": (view(at(40, 3.0), at(40, 2.0), at(40), at(40)), None, "no download", 40),
     "the same final model": (view(final(1.0), final(1.0), final(1.0)), None, "no download", ROUNDS),
     "the larger group of initial weights": (view(at(1), *[at(1, init_hash="b")] * 2), None, "replace", 1),
     "the smaller group of initial weights": (view(at(1), at(1), at(9, init_hash="0")), None, "no download", 1),
@@ -180,6 +189,20 @@ def test_a_new_peer_considers_both_sides_of_a_tie_and_begins_with_the_earlier_ro
     assert [each.summary.round for each in groups] == [40, 998]
     (other,) = find_groups(replace(view(at(40), at(998), at(40)), has_vote=False))
     assert other.holders == {"0"} and not other.is_majority
+
+
+@pytest.mark.parametrize("is_done", [False, True])
+def test_a_group_is_done_if_its_holders_are(is_done: bool) -> None:
+    (group,) = find_groups(view(at(9), *[replace(at(ROUNDS), is_done=is_done)] * 2))
+    assert (group.summary.is_done, group.summary.is_final) == (is_done, False)
+
+
+@pytest.mark.parametrize(("position", "is_majority"), [(1.0, True), (2.0, False)])
+def test_members_that_have_left_vote_for_the_final_model_that_they_held(position: float, is_majority: bool) -> None:
+    swarm = view(at(998), final(1.0))
+    left = {name: Voter(final(position), Presence.WITHDRAWN) for name in "abc"}
+    (group,) = find_groups(replace(swarm, quorum=Quorum(known={**swarm.quorum.known, **left})))
+    assert (group.is_majority, group.has_quorum) == (is_majority, is_majority)
 
 
 def test_repeated_failures_roll_back_further_and_rare_ones_do_not() -> None:

@@ -111,3 +111,10 @@ def test_the_old_weights_are_saved_first_and_a_rollback_forgets_the_best_loss(ge
         replace(trained_replica(5.0, 1).capture(), generation=generation)
     )
     assert saved == [1, 5] and (validator.monitor is monitor) == (not generation)
+
+
+def test_untrained_weights_do_not_displace_the_last_replaced_checkpoint() -> None:
+    checkpoints = Mock()
+    replacer = StateReplacer(Validator(trained_replica(1.0, 0), None, lambda _: None), checkpoints)
+    replacer.replace_state(trained_replica(5.0, 1).capture())
+    assert not checkpoints.keep_replaced.called

@@ -154,3 +154,12 @@ async def test_peer_that_trickles_bytes_is_skipped(tmp_path: Path) -> None:
     await start_peer(hub, "eve", PRESET.link(), trickle)
     with pytest.raises(Unreachable, match="incomplete fragment"):
         await fetch(hub, PRESET.link(), tmp_path, search_s=0.1)
+
+
+async def test_a_joiner_waits_for_a_member_to_come_online(tmp_path: Path) -> None:
+    hub = MemoryHub()
+    network = await start_client(hub, "new")
+    fetching = asyncio.create_task(fetch_run_config(network, PRESET.link(), Manifest, tmp_path, waits=True))
+    await asyncio.sleep(3600)
+    await start_peer(hub, "ann", PRESET.link(), serve_with(RunConfigServer(PRESET)))
+    assert await fetching == PRESET

@@ -14,6 +14,7 @@ import peer
 from peer.core.amendment import Amendment
 from peer.core.member import Member
 from peer.identity import Identity
+from peer.monitoring.status import read_status
 from peer.net.base import Stream
 from peer.net.limits import MAX_INCOMING_STREAMS, MAX_SILENT_STREAMS, MAX_STREAMS_PER_PEER
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
@@ -94,6 +95,7 @@ async def test_newcomers_wait_while_the_only_trained_peer_is_offline(tmp_path: P
     newcomers = [join(hub, tmp_path / name, run) for name in ("ben", "cat", "dan")]
     await asyncio.sleep(200)
     assert not any(each.steps for each in newcomers) and any("--start-over" in each for each in messages)
+    assert read_status(newcomers[0].home).state == "searching"
     ann = Script(hub, tmp_path / "ann", run)
     for each in newcomers:
         await each.reach(1)
