@@ -21,18 +21,24 @@ It leaves room for a GPU among CPUs that are ten times slower. A peer that is ho
 the others, unless the run's `max_speed` says that such devices are expected.
 """
 
+MAX_STEP_RATIO = 4.0
+"""The tighter cap for the speeds that set the step size, where an overstatement does more harm than an undercount."""
 
-def plausible_speeds(own: float, claims: Sequence[float | None], max_speed: float | None = None) -> list[float]:
+
+def plausible_speeds(
+    own: float, claims: Sequence[float | None], max_speed: float | None = None, max_ratio: float = MAX_SPEED_RATIO
+) -> list[float]:
     """Return the speed that this peer assumes for each of some other peers, in work per second.
 
     Args:
         own: This peer's speed.
         claims: Self-reported speeds of a random sample of the other peers. A peer reports None during its first round,
             in which case the median speed is used instead.
-        max_speed: The run's cap on each claim. If None, `MAX_SPEED_RATIO` applies, but the cap is at least `own`.
+        max_speed: The run's cap on each claim. If None, `max_ratio` applies, but the cap is at least `own`.
+        max_ratio: See `MAX_SPEED_RATIO`.
     """
     speeds = sorted([own, *(own if claim is None else claim for claim in claims)])
-    cap = max_speed or max(own, MAX_SPEED_RATIO * speeds[3 * len(speeds) // 4 - 1])
+    cap = max_speed or max(own, max_ratio * speeds[3 * len(speeds) // 4 - 1])
     return [min(median_low(speeds) if claim is None else claim, cap) for claim in claims]
 
 

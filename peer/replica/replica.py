@@ -35,7 +35,7 @@ from peer.core.state import (
     size_of,
 )
 from peer.core.summary import StateSummary, WeightsStatus
-from peer.core.token_count import plausible_speeds
+from peer.core.token_count import MAX_STEP_RATIO, plausible_speeds
 from peer.core.validation import Validation
 from peer.errors import OutOfMemory
 from peer.optim.outer import (
@@ -471,7 +471,8 @@ class Replica:
         speeds = plausible_speeds(clock.work_per_s, claims, self.run.exchange.max_speed)
         # All peers have to agree on the token count, so it does not depend on whom this peer trusts.
         clock.others_per_s = peers * fmean(speeds or [0.0])
-        useful = [0.0 if each.peer_id in idle else speed for each, speed in zip(sample, speeds, strict=True)]
+        modest = plausible_speeds(clock.work_per_s, claims, self.run.exchange.max_speed, MAX_STEP_RATIO)
+        useful = [0.0 if each.peer_id in idle else speed for each, speed in zip(sample, modest, strict=True)]
         self._others = [
             Machine(speed, each.claims.sweep_s, peers / len(sample), (each.claims.step_work or 0.0) / speed)
             for each, speed in zip(sample, speeds, strict=True)

@@ -13,6 +13,7 @@ from peer.averaging.averager import Averager
 from peer.averaging.pacing import BandwidthBudget
 from peer.core.member import Claims
 from peer.core.state import Tensors
+from peer.core.summary import StateSummary
 from peer.membership.member_list import MemberList
 from peer.monitoring import event_log
 from peer.monitoring.event_log import EventLog
@@ -59,6 +60,11 @@ class ExchangePeer:
         self._log = folder / f"{self.name}.jsonl"
         self.averager = Averager(budget or BandwidthBudget(), self.members, self.replica, EventLog(self._log))
 
+    @property
+    def claims(self) -> Claims:
+        """The part of a real peer's record on which the choice of partners depends."""
+        return Claims(state=StateSummary(init_hash=self.state.init_hash[:16]), sweep_s=self.averager.claims.sweep_s)
+
     async def serve(self, stream: IncomingStream) -> None:
         """Answer an offer or an inquiry."""
         message = await stream.receive(DEADLINE_S)
@@ -72,7 +78,7 @@ class ExchangePeer:
     async def renew_records(self) -> None:
         """Publish this peer's record and read the other records, more often than a daemon does."""
         while True:
-            await self.members.publish(self.state.round, 0, Claims(sweep_s=self.averager.claims.sweep_s))
+            await self.members.publish(self.state.round, 0, self.claims)
             await self.members.refresh()
             await asyncio.sleep(1)
 
@@ -115,7 +121,7 @@ async def training(*peers: ExchangePeer, offering: Iterable[ExchangePeer] = ()) 
     tasks = []
     for peer in peers:
         await peer.network.start(peer.serve)
-        await peer.members.publish(0, 0)
+        await peer.members.publish(0, 0, peer.claims)
     for peer in peers:
         await peer.members.refresh()
         tasks += [asyncio.create_task(peer.replica.serve_queue(TICK_S)), asyncio.create_task(peer.renew_records())]

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from peer.core.member import Member
 from peer.core.state import State
+from peer.core.summary import StateSummary
 from peer.core.version import PROTOCOL
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Serve
@@ -80,7 +81,7 @@ async def download(header: StateHeader, block: BlockHeader, fragment: Fragment) 
 
     async with _network_with_donor(serve) as network:
         with tempfile.TemporaryDirectory() as folder:
-            donor = Member(RUN.run_id, "ann", ("ann:1",), 7, 0, 0.0)
+            donor = Member(RUN.run_id, "ann", ("ann:1",), 7, 0, 0.0).with_summary(StateSummary(7, init_hash="0" * 16))
             download = Download(network, RUN, StateFile(Path(folder, "state"), LAYOUT), lambda *_: None)
             await download._call(donor)  # without retries
             state = download.state(donor)
