@@ -140,9 +140,10 @@ class MemberList:
         saved = read(file) if file else None
         self.credits = saved.credits if saved else ()
         self._has_ticket = lru_cache(MAX_TICKETS)(lambda peer_id, ticket: run.check_ticket(peer_id, ticket) is None)
-        self._sample = PeerSample("" if is_client else network.peer_id, runtime.rng())
+        random = runtime.rng()
+        self._sample = PeerSample("" if is_client else network.peer_id, random)
         self._is_client = is_client
-        self.quorum = Quorum(runtime.rng().getrandbits(32))
+        self.quorum = Quorum(random.getrandbits(32))
         self.listeners: list[Callable[[], None]] = []
         self._warned_of_newer = set[bool]()
 

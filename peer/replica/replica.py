@@ -202,8 +202,9 @@ class Replica:
         """Apply the organizer's changes. After an extension or a rollback, the weights are no longer final."""
         self.clock.amendment = amendment
         if not self.clock.is_done or amendment.generation > self.state.generation:
-            self._reopen()
-        self._notify()
+            self.reopen()
+        else:
+            self._notify()
 
     def declare_schedule(self) -> None:
         """Record that the script's learning rate depends on the progress of the run."""
@@ -240,9 +241,11 @@ class Replica:
         self._is_final = self.clock.is_done
         self._notify()
 
-    def _reopen(self) -> None:
+    def reopen(self) -> None:
+        """Let the weights change again, and forget their fingerprint."""
         self._is_final = False
         self._fingerprint = None
+        self._notify()
 
     # ------------------------------------------------------------------ training
 
@@ -338,8 +341,7 @@ class Replica:
     def discard_weights(self) -> None:
         """Mark the weights as missing, so that they are replaced before the next step."""
         self.weights_status = "missing"
-        self._reopen()
-        self._notify()
+        self.reopen()
 
     def record_validation(self, validation: Validation) -> None:
         """Store the validation loss of the current weights."""
@@ -553,8 +555,7 @@ class Replica:
         self.weights_status, self.revision = "trained", self.revision + 1
         self._steps_since_outer = 0
         self.clock.begin_round(keep_deadline=True)
-        self._reopen()
-        self._notify()
+        self.reopen()
 
     def catch_up(self, state: State) -> None:
         """Copy another training state, preserving this peer's own counters and its position in the dataset."""
@@ -566,8 +567,7 @@ class Replica:
         """Set the round and the token count, without changing the weights."""
         self.clock.set_round(round, tokens)
         self.revision += 1
-        self._reopen()
-        self._notify()
+        self.reopen()
 
     def restore_weights(self, weights: Tensors) -> None:
         """Overwrite the weights and the anchor with an earlier copy of the weights."""

@@ -15,7 +15,7 @@ from statistics import median_low
 from peer.averaging.averager import Averager
 from peer.core.liveness import is_fresh
 from peer.core.member import Member
-from peer.core.summary import StateSummary
+from peer.core.summary import MAX_ROUND, StateSummary
 from peer.membership.member_list import MemberList
 from peer.membership.quorum import Quorum
 from peer.replica.validator import Validator
@@ -61,6 +61,7 @@ class Ending:
         self._averager = averager
         self._is_transferring = is_transferring
         self._quorum = members.quorum  # It stops following the member list once it has confirmed the model.
+        self._reached: dict[tuple[str, int], int] = {}  # the highest round of each partner in each generation
         self._replica.state_hooks.append(lambda: {QUORUM_KEY: self._quorum.state_dict()})
 
     @property
@@ -110,7 +111,8 @@ class Ending:
     async def run(self) -> None:
         """Run the final averaging, and log the verdict.
 
-        Returns early, without final weights, if the run is amended or the weights are replaced or become non-finite.
+        Returns early, without final weights, if the run is amended, the weights are replaced or become non-finite, or
+        a partner resumes training before the model is confirmed.
         """
         replica = self._replica
         with activity("running the final averaging"):
@@ -150,21 +152,17 @@ class Ending:
         self._averager.trust.forgive(replica.status.step)
         began_s = progress_s = runtime.monotonic()
         first_round = replica.status.round
-        reached: dict[str, int] = {}
         while is_current() and runtime.monotonic() < progress_s + self._patience_s:
             self._averager.retry_partners()
             await replica.queue.run(lambda _: replica.measure_fingerprint())
             await self._compare_records()
-            if has_agreed(self._quorum, replica.summary, replica.status.origin) and not self._awaits_rollback:
-                break
             max_round = first_round + replica.limits.max_rounds(runtime.monotonic() - began_s)
             partners = self._find_partners()
-            rounds = {each.peer_id: min(each.round, max_round) for each in partners}
-            # Each round of each partner postpones the deadline once, which bounds the wait.
-            if advanced := {name: round for name, round in rounds.items() if round > reached.get(name, -1)}:
-                reached |= advanced
+            if self._record_progress(partners, max_round):
                 progress_s = runtime.monotonic()
-                await self._follow_round([rounds[each.peer_id] for each in partners if not each.summary.is_done])
+                await self._follow_round(min(median_low(each.round for each in partners), max_round))
+            if has_agreed(self._quorum, replica.summary, replica.status.origin) and not self._awaits_rollback:
+                break
             await asyncio.sleep(self._interval_s)
         # Other peers count a final model as a vote, so it must not be taken back for an amendment that they know of.
         if not await self._members.refresh_amendment():
@@ -176,6 +174,10 @@ class Ending:
         began_s = active_s = runtime.monotonic()
         while replica.status.is_final:
             await self._compare_records()
+            training = [each for each in self._find_partners() if not each.summary.is_done]
+            if not self.is_confirmed and self._record_progress(training, MAX_ROUND):
+                await replica.queue.run(lambda _: replica.reopen())  # A partner has returned just too late.
+                return
             now_s = runtime.monotonic()
             if self._is_transferring():
                 active_s = min(now_s, began_s + MAX_TRANSFER_S)
@@ -190,11 +192,11 @@ class Ending:
         await self._members.publish(status.round, status.shard, self._averager.claims)
         await self._members.refresh(voters=True)
 
-    async def _follow_round(self, rounds: list[int]) -> None:
+    async def _follow_round(self, round: int) -> None:
         """Keep the round of a peer whose loop has ended close to that of the others, so that exchanges continue."""
         replica = self._replica
-        if rounds and not replica.status.has_run_ended:
-            await replica.queue.run(lambda _: replica.follow_round(median_low(rounds)))
+        if not replica.status.has_run_ended:
+            await replica.queue.run(lambda _: replica.follow_round(round))
             status = replica.status
             logger.info("round %d of %d: waiting for the other peers to finish", status.round, status.expected_rounds)
 
@@ -233,6 +235,13 @@ class Ending:
         own = self._replica.status.round
         near = [each for each in self._members.live_voters if self._replica.limits.are_near(own, each.round)]
         return [each for each in near if is_fresh(each, self._members.now())]
+
+    def _record_progress(self, partners: list[Member], max_round: int) -> bool:
+        """Return whether a partner has appeared or completed a round. Each round counts once, which bounds the wait."""
+        rounds = {(each.peer_id, self._replica.status.generation): min(each.round, max_round) for each in partners}
+        advanced = {key: round for key, round in rounds.items() if round > self._reached.get(key, -1)}
+        self._reached |= advanced
+        return bool(advanced)
 
     def _has_pending_peers(self) -> bool:
         """Return whether a peer that is online still needs this peer's model, or this peer still needs its vote."""

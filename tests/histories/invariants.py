@@ -64,7 +64,11 @@ def reported_models_are_equal(history: History) -> Iterator[Case]:
     The only excuses are those of docs/protocol.md: the peers have never met, the organizer has changed the end of the
     run in between, members that had left have continued the run later, or newcomers have made a minority a majority.
     """
-    reporters = sorted((life for life in history.lives if life.is_one_model), key=lambda life: life.trained_until_s)
+    repeated = [
+        life for before, life in _restarts(history) if before.is_one_model and _are_equal(history, before, life)
+    ]
+    reporters = [life for life in history.lives if life.is_one_model and life not in repeated]
+    reporters.sort(key=lambda life: life.trained_until_s)
     for first, second in combinations(reporters, 2):
         if _are_equal(history, first, second):
             yield None
@@ -339,10 +343,17 @@ def _have_failed_to_merge(history: History, one: Life, other: Life) -> bool:
 
 
 def _has_kept_better(history: History, life: Life, partner: Life) -> bool:
-    """Return whether a peer has refused a clearly worse model, and does not claim to have the swarm's."""
+    """Return whether a peer has refused a clearly worse model, and does not claim to have the swarm's.
+
+    A peer that cannot measure a loss compares token counts instead, so the model that it keeps may be barely better.
+    """
     if life.model is None or partner.model is None:
         return False
-    is_better = history.plan.task.loss(partner.model) > (1 + BETTER) * history.plan.task.loss(life.model)
+    plan = history.plan
+    is_guessing = (plan.validation == "none" or plan.run.exchange.non_iid) and life.logged(
+        "state-decision", reason="worse"
+    )
+    is_better = plan.task.loss(partner.model) > (1 if is_guessing else 1 + BETTER) * plan.task.loss(life.model)
     return is_better and not life.is_one_model
 
 
@@ -359,7 +370,7 @@ def _has_continued(history: History, first: Life, second: Life) -> bool:
     """Return whether the second model comes from members that had left or were away when the first was confirmed."""
     lives = [each for each in history.lives if each.peer == second.peer]
     was_away = not any(history.contact_s(each, each, first.trained_until_s, first.ended_s) for each in lives)
-    has_left = any(each.ending == "stopped" for each in lives)
+    has_left = any(each.ending in ("stopped", "failed") for each in lives)
     if first.has_ended_early and any(before is first for before, _ in _restarts(history)):
         return True  # Its own script has been run again.
     if first.has_ended_early and not _is_alone(history, first):

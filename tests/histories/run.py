@@ -58,6 +58,7 @@ async def _run(history: History, folder: Path) -> None:
             await asyncio.sleep(last_s + 0.01)
     await _finish(world)
     is_broken = any(+machine.conditions for machine in world.machines)
+    is_broken |= not any(life.logged("start") for life in history.lives)
     history.can_agree = (
         not (is_broken or plan.has_other_bases or history.unfinished) and plan.seed < FIRST_DISHONEST_SEED
     )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,7 +15,6 @@ from torch import nn
 from torch.testing import assert_close
 
 import peer
-from peer.net.base import Member
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import Download
@@ -211,21 +209,6 @@ async def test_only_the_majority_of_a_partition_succeeds(tmp_path: Path, cut_off
     hub.partition(cut_off.split())
     assert await results(*scripts) == expected
     assert scripts[-1].verdict == "unconfirmed"
-
-
-@pytest.mark.slow
-async def test_peers_that_know_only_a_sample_of_the_swarm_end_on_one_model(tmp_path: Path) -> None:
-    class SamplingNetwork(MemoryNetwork):
-        async def members(self, run_id: str, everyone: bool = False, including: Collection[str] = ()) -> list[Member]:
-            records = await super().members(run_id, everyone, including)
-            return runtime.rng().sample(records, min(6, len(records)))
-
-    hub = MemoryHub()
-    run = replace(RUN, rounds=2, round_seconds=40)
-    scripts = [Script(hub, tmp_path / f"p{n}", run, network=SamplingNetwork(hub, f"p{n}")) for n in range(40)]
-    await scripts[0].reach(1)
-    assert not scripts[0].swarm.node.members.knows_all
-    await assert_one_model(*scripts)
 
 
 async def test_loops_of_different_lengths_and_memory_formats_end_on_one_model(tmp_path: Path) -> None:

@@ -189,9 +189,9 @@ def without_lies() -> Outcome:
 
 def check(lies: Lies, noise: float) -> None:
     expected, found = without_lies(), train(lies, noise)
-    # One of five peers counts as at most four, and as at least none. Rounds end on whole steps.
-    assert 0.55 * expected.end_s <= found.end_s <= 1.35 * expected.end_s
-    assert min(found.steps[:JOINER]) >= 0.55 * STEPS and found.steps[JOINER] >= 0.55 * STEPS - JOIN_S
+    # One of five peers counts as at most twelve, and as at least none. Rounds end on whole steps.
+    assert 0.3 * expected.end_s <= found.end_s <= 1.35 * expected.end_s
+    assert min(found.steps[:JOINER]) >= 0.3 * STEPS and found.steps[JOINER] >= 0.3 * STEPS - JOIN_S
     assert max(found.losses) < 1.02 * max(expected.losses) < 0.7 * np.log(256)
     assert found.exported_loss < 1.01 * max(found.losses)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -62,8 +63,8 @@ class ExchangePeer:
 
     @property
     def claims(self) -> Claims:
-        """The part of a real peer's record on which the choice of partners depends."""
-        return Claims(state=StateSummary(init_hash=self.state.init_hash[:16]), sweep_s=self.averager.claims.sweep_s)
+        """The part of a real peer's record without which no partner would choose this one."""
+        return Claims(state=StateSummary(init_hash=self.state.init_hash[:16]))
 
     async def serve(self, stream: IncomingStream) -> None:
         """Answer an offer or an inquiry."""
@@ -78,7 +79,7 @@ class ExchangePeer:
     async def renew_records(self) -> None:
         """Publish this peer's record and read the other records, more often than a daemon does."""
         while True:
-            await self.members.publish(self.state.round, 0, self.claims)
+            await self.members.publish(self.state.round, 0, replace(self.claims, sweep_s=self.averager.claims.sweep_s))
             await self.members.refresh()
             await asyncio.sleep(1)
 
