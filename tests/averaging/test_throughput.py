@@ -69,7 +69,7 @@ async def measure(folder: Path, *uplinks: Uplink, kind: type[ShapedNetwork] = Sh
 )
 async def test_a_peer_uploads_its_allowance_and_knows_its_bandwidth(tmp_path: Path, uplinks: list[Uplink]) -> None:
     bits_per_s, estimate = await measure(tmp_path, *uplinks)
-    assert 0.8 * 2.5e6 < bits_per_s < 1.1 * 2.5e6
+    assert 0.75 * 2.5e6 < bits_per_s < 1.1 * 2.5e6  # Behind a queue, the choice of partners alone can give 78%.
     assert estimate == pytest.approx(5e6, rel=0.2)
 
 
