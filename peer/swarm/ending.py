@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from statistics import median_low
+from statistics import median_high, median_low
 
 from peer.averaging.averager import Averager
 from peer.core.liveness import is_fresh
@@ -160,7 +160,7 @@ class Ending:
             partners = self._find_partners()
             if self._record_progress(partners, max_round):
                 progress_s = runtime.monotonic()
-                await self._follow_round(min(median_low(each.round for each in partners), max_round))
+                await self._follow_round(partners, max_round)
             if has_agreed(self._quorum, replica.summary, replica.status.origin) and not self._awaits_rollback:
                 break
             await asyncio.sleep(self._interval_s)
@@ -192,9 +192,14 @@ class Ending:
         await self._members.publish(status.round, status.shard, self._averager.claims)
         await self._members.refresh(voters=True)
 
-    async def _follow_round(self, round: int) -> None:
-        """Keep the round of a peer whose loop has ended close to that of the others, so that exchanges continue."""
+    async def _follow_round(self, partners: list[Member], max_round: int) -> None:
+        """Keep the round of a peer whose loop has ended close to that of the others, so that exchanges continue.
+
+        It follows them to the very end. Otherwise, it would train on from a confirmed model if it were started again.
+        """
         replica = self._replica
+        training = [each.round for each in partners if not each.summary.is_done]
+        round = min(median_low(training) if training else median_high(each.round for each in partners), max_round)
         if not replica.status.has_run_ended:
             await replica.queue.run(lambda _: replica.follow_round(round))
             status = replica.status
