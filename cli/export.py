@@ -30,8 +30,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("peer")
 
-"""The smallest number of peers that outvotes one dishonest peer."""
-
 
 @click.command(
     name="export",
@@ -57,7 +55,7 @@ logger = logging.getLogger("peer")
     group="From the swarm",
     type=click.IntRange(1, 64),
     metavar="K",
-    help="Download the models of random peers until K of them agree. No daemon is needed.  "
+    help="Download the models of random peers until K of them agree. An even K is rounded up. No daemon is needed.  "
     "[default with LINK: as many as a majority of the swarm needs, usually 5]",
 )
 @bootstrap_option
