@@ -1,13 +1,13 @@
-"""Pairwise gossip averaging: when a peer exchanges, with whom, and on which slices. It runs concurrently with training.
+"""The course of an exchange, from the offer to the delta. Exchanges run concurrently with training.
 
 Either both sides of an exchange apply the same delta with opposite signs, or neither side applies it (see
 `peer.averaging.protocol`).
 
-* `Pacer` determines when an exchange starts and how many slices it covers.
-* `Averager` makes an offer to one of its `Neighbors`, or answers an offer. A slice takes part in only one exchange at a
-  time, so concurrent exchanges are independent.
-* `ExchangeDriver` runs the protocol of an accepted offer over a stream.
-* `DeltaQueue` scales the delta by the trust in the partner and queues it for the training thread.
+    `Pacer`           when an offer is due, and how many slices it covers
+    `Matchmaker`      to whom it goes
+    `Admission`       which of the offered slices the responder accepts
+    `ExchangeDriver`  sends and receives the encoded weights
+    `DeltaQueue`      clips the delta, scales it by the trust in the partner, and queues it for the training thread
 """
 
 from __future__ import annotations
@@ -15,40 +15,37 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from functools import partial
-from statistics import median_low
 
 from cachetools import FIFOCache
 
+from peer.averaging.admission import Admission
 from peer.averaging.delta import SlicedModel
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.divergence import estimate_divergence
 from peer.averaging.exchange import LEAVING, Exchange
 from peer.averaging.exchange_driver import INTERNAL_ERROR, ExchangeDriver
+from peer.averaging.matchmaker import Matchmaker
 from peer.averaging.negotiation import (
     EXCHANGE_ID_BYTES,
     MAX_COMPUTE_MS,
     check_answer,
     check_offer,
-    choose_slices,
     should_swap,
 )
-from peer.averaging.neighbors import Neighbors
+from peer.averaging.observer import OBSERVE_S, SwarmObserver
+from peer.averaging.open_exchanges import BUSY, OpenExchanges
 from peer.averaging.outcomes import ANSWER_S, PASSING, Counts, ExchangeStats, outcome_message, query_outcome
-from peer.averaging.pacing import BandwidthBudget, Pacer, SweepTimer
-from peer.averaging.partners import LONGEST_REST_S, MAX_PREFERENCE, PeerScores, choose_partner
+from peer.averaging.pacing import BandwidthBudget, Pacer
+from peer.averaging.partners import PeerScores
 from peer.averaging.protocol import ExchangeProtocol
-from peer.averaging.slices import SliceOrder
 from peer.averaging.trust import Effect, PartnerTrust
-from peer.core.liveness import is_fresh
 from peer.core.member import Claims, Member
 from peer.core.state import shapes_of
-from peer.core.summary import StateSummary, check_partner
-from peer.core.token_count import partner_pull, plausible_speeds
+from peer.core.summary import StateSummary
+from peer.core.token_count import partner_pull
 from peer.core.version import PROTOCOL
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import MemberList
@@ -59,41 +56,11 @@ from peer.replica.replica import Replica
 from peer.replica.weights_view import WeightsView
 from peer.system import runtime
 from peer.system.tasks import Notifier, background, task_group
-from peer.units import duration, rate
+from peer.units import rate
 from peer.wire.peer_pb2 import Abort, Answer, Inquiry, Message, Offer
 
 MAX_OUTCOMES = 256
 """Number of recent exchanges for which a responder remembers whether it applied the delta."""
-
-MAX_OPEN = 16
-MAX_PER_PARTNER = 6
-"""Maximum number of open exchanges, in total and with one partner.
-
-An exchange takes about 20 round trips, most of them in TCP slow start, so a peer with a long delay needs many
-concurrent exchanges to use its allowance. Otherwise, the token bucket keeps their number far below these limits.
-"""
-
-MIN_HOLD_S = 10.0
-"""An exchange holds its slices for one round or this many seconds, whichever is longer.
-
-A stalling partner therefore cannot block them. If a slower exchange completes after all, its
-delta is outdated but still preserves the mean of the weights.
-"""
-
-MAX_TURNS = 4
-"""A partner's offers have low priority until this many other exchanges, or one per two live peers, have completed."""
-
-RECENT_OFFERS = 16
-"""Number of recent offers whose senders take turns when this peer has nothing to spare."""
-
-FASTER_RATIO = 1.5
-"""Ratio of an initiator's allowance to the rate that this peer can use, above which the initiator has to take turns."""
-
-RELAYED_BITS_PER_S = 1e6
-"""Maximum upload rate of the exchanges that a peer offers through relays, which are other volunteers' connections.
-
-These exchanges also run one at a time, because a relay accepts only two connections per peer.
-"""
 
 MIN_EXCHANGE_S = 0.1
 """A peer takes part in at most one exchange per this many seconds, because each has a fixed cost in CPU time."""
@@ -107,12 +74,6 @@ FIRST_ROUND_S = 10.0
 CPU_SHARE = 0.1
 """Maximum fraction of the time that a peer without a GPU spends on encoding, which competes with training."""
 
-MIN_RELATIVE_SPEED = 0.01
-"""Ratio of this peer's training speed to the median speed of the other peers below which an alarm is raised."""
-
-MAX_SWEEP_ROUNDS = 10
-"""Number of rounds needed to exchange the whole model once, above which an alarm is raised."""
-
 IDLE_TIMEOUT_S = 5.0
 ROUND_TRIPS = 8
 """Number of round-trip times (RTT) added to the receive timeout.
@@ -124,18 +85,8 @@ MIN_WAIT_S = 0.02
 RETRY_S = 0.25
 """Time after which a due offer is attempted again if no partner or no slice was available."""
 
-REPORTED_EXCESS = 2.0
-"""A peer is reported if it claims a speed that is this many times as high as the one that counts."""
-
-OBSERVE_S = 1.0
-"""Interval at which the replica is told about the swarm."""
-
 GRACE_S = 1.5
 """Time that open exchanges get to end when the peer leaves. They are aborted after half of it."""
-
-NON_IID_ADVICE = "If peers are meant to train on different data, use a run with exchange.non_iid = true"
-
-BUSY = Refusal("busy", "busy with other exchanges; retry later")
 
 
 class Averager:
@@ -153,7 +104,7 @@ class Averager:
     Attributes:
         view: The weights that exchanges read.
         pacer: The token bucket from which exchanges are paid.
-        neighbors: The peers to which exchanges are offered.
+        matchmaker: Chooses the partners.
     """
 
     def __init__(
@@ -162,23 +113,21 @@ class Averager:
         self._run = replica.run
         self._members = members
         self._replica = replica
-        self._block_advice = block_advice
         self._model = SlicedModel(shapes_of(replica.state.weights), replica.run.exchange.codec)
         self.view = WeightsView(replica.state, replica.lock)
-        self.pacer = Pacer(budget, self._model.slice_bytes, runtime.monotonic())
+        self.pacer = Pacer(budget, self._model.slice_bytes, runtime.monotonic(), self._model.count)
         self._stats = ExchangeStats(events)
         self._errors = ErrorAlarm(events)
-        self._order = SliceOrder(self._model.count)
-        self._sweep = SweepTimer(self._model.count, runtime.monotonic())
         self._outcomes = FIFOCache[bytes, bool](MAX_OUTCOMES)
         self._deltas = DeltaQueue(replica, self._stats, random.Random(runtime.rng().randbytes(16)))
         self._random = random.Random(members.peer_id)
-        self.neighbors = Neighbors(random.Random(runtime.rng().randbytes(16)))
-        self._open: list[Exchange] = []
-        self._initiators: deque[str] = deque(maxlen=RECENT_OFFERS)
+        self._open = OpenExchanges(members, replica, self.trust, self._deltas, self._model.count, self._random)
+        self.matchmaker = Matchmaker(members, replica, self._stats, self._open, self._random)
+        self._admission = Admission(members, replica, self._stats, self._open, self.pacer)
+        self._observer = SwarmObserver(members, replica, self._stats, self.pacer, block_advice)
         self._changed = Notifier()  # An exchange has ended, or its delta has been applied.
-        self._leaving = self._has_left = self._suspended = False
-        self._relay_free_s = -math.inf  # earliest time of the next offer through a relay
+        self._leaving = False
+        self._has_left = False
         self._cpu_s = 0.0  # CPU time of the last exchange
         self._rtt_s = 0.0  # round-trip time of the last offer
         self._reported_bytes = 0
@@ -190,9 +139,9 @@ class Averager:
 
         Any exception that occurs while a delta is applied is re-raised here.
         """
-        self._leaving = self._has_left = False
-        self._sweep = SweepTimer(self._model.count, runtime.monotonic())
-        async with background(self._keep_observing()), task_group() as offers:
+        self._leaving = False
+        self._has_left = False
+        async with background(self._observer.run(self._deltas.update_trust)), task_group() as offers:
             try:
                 while self._deltas.fault is None:
                     if isinstance(partner := self._next_partner(), Member):
@@ -213,9 +162,9 @@ class Averager:
         self._advance()
         if self._leaving or self._replica.status.is_final or not self._run.exchange.per_round:
             return None
-        if not self.pacer.slices_to_offer() or self._is_busy or not self._free_slices():
+        if not self.pacer.slices_to_offer() or self._open.is_busy or not self._open.free_slices():
             return None
-        partner = self._choose_partner()
+        partner = self.matchmaker.choose()
         if isinstance(partner, Refusal) and not self._open:
             self._stats.no_partner(partner)
         return partner
@@ -230,15 +179,8 @@ class Averager:
     def _advance(self) -> None:
         """Refill the token bucket, and take note of what has happened since the last call."""
         self._deltas.update_trust()
-        self._evict_stalled()
+        self._open.evict_stalled()
         self.pacer.advance(runtime.monotonic(), self.interval_s)
-
-    def _evict_stalled(self) -> None:
-        """If all slots are taken, abort the oldest exchange that no longer holds its slices."""
-        if len(self._open) < MAX_OPEN or len(active := self._active) < MAX_OPEN:
-            return
-        if overdue := [each for each in active if each.held_until_s <= runtime.monotonic()]:
-            overdue[0].abandon(Refusal("silent", "the exchange was too slow, and its slot was needed"))
 
     async def _end_open_exchanges(self) -> None:
         self._leaving = True
@@ -263,19 +205,12 @@ class Averager:
     @contextmanager
     def suspend(self) -> Iterator[None]:
         """Context manager that aborts all open exchanges and blocks new exchanges until it exits."""
-        self._suspended = True
+        self._open.is_suspended = True
         try:
             self.abandon()
             yield
         finally:
-            self._suspended = False
-
-    def retry_partners(self) -> None:
-        """End the backoff after failures, whose causes may be gone. Bans and requested delays remain."""
-        for member in self._members.live:
-            backoff = self.scores.backoff(member.peer_id)
-            if backoff.failures and not backoff.offenses:
-                self.scores.reset_failures(member.peer_id)
+            self._open.is_suspended = False
 
     # ------------------------------------------------------------------ as initiator
 
@@ -315,68 +250,12 @@ class Averager:
             if stream is not None:
                 await stream.close()
 
-    def _choose_partner(self) -> Member | Refusal:
-        own = self._replica.summary
-        round_s = self._replica.status.round_s
-        max_lag = self._run.exchange.max_lag + (int(self._members.record_age_s / round_s) if round_s else 0)
-        neighbors = self._select_neighbors(own, max_lag)
-        self.scores.record_neighbors(neighbors)
-        checked = [(each, check_partner(own, each.summary)) for each in neighbors if self._can_offer_to(each.peer_id)]
-        refusals = [refusal for _, refusal in checked if refusal is not None]
-        if refusals and len(refusals) == len(checked):
-            return refusals[0]
-        return choose_partner(
-            [member for member, refusal in checked if refusal is None],
-            self._members.peer_id,
-            own.round,
-            max_lag,
-            self.scores,
-            runtime.monotonic(),
-            self._random,
-            partial(self._preference, own),
-        )
-
-    def _preference(self, own: StateSummary, member: Member) -> float:
-        """Return what an exchange with a member is worth, relative to one with an equal peer.
-
-        A partner that mixes faster is closer to the swarm's mean, and passes this peer's work on sooner.
-        """
-        mixing = self._replica.sweep_s / member.claims.sweep_s if member.claims.sweep_s else 1.0
-        mixing = min(mixing, MAX_PREFERENCE) if mixing < math.inf else 1.0
-        return mixing * self._relative_weight(member.peer_id, member.claims.state.work_weight, own)
-
-    def _select_neighbors(self, own: StateSummary, max_lag: int) -> list[Member]:
-        """Update the neighbors. One that has no current record is presumed to keep up until it refuses an offer."""
-        members, now_s = self._members.live, self._members.now()
-        live = {each.peer_id: each for each in [each for each in members if is_fresh(each, now_s)] or members}
-
-        def is_good(peer_id: str) -> bool:
-            if (record := live.get(peer_id)) and (
-                abs(record.round - own.round) > max_lag or check_partner(own, record.summary)
-            ):
-                return False
-            has_failed = self.scores.backoff(peer_id).failures or self._members.check_access(peer_id)
-            return self.trust.is_trusted(peer_id) and not has_failed
-
-        return [
-            each if each.peer_id in live else each.with_summary(replace(own, work_weight=each.summary.work_weight))
-            for each in self.neighbors.select(list(live.values()), not self._members.knows_all, is_good)
-        ]
-
-    def _can_offer_to(self, partner: str) -> bool:
-        is_relayed = self.scores.is_relayed
-        if is_relayed(partner):
-            is_relay_busy = any(is_relayed(each.partner) for each in self._open)
-            return runtime.monotonic() >= self._relay_free_s and not is_relay_busy
-        is_waiting = any(each.partner == partner and each.protocol is None for each in self._open)
-        return not is_waiting and self._slice_quota(partner, self._open) > 0
-
     def _open_exchange(self, partner: Member) -> Exchange:
         exchange_id = runtime.rng().randbytes(EXCHANGE_ID_BYTES)
         exchange = Exchange("initiator", partner.peer_id, exchange_id, record_expires_s=partner.expires_s)
         self._reserve(exchange, self._model.slice_bytes)
         self.pacer.record_offer(is_accepted=False)
-        self._open.append(exchange)
+        self._open.add(exchange)
         return exchange
 
     def _make_offer(self, exchange: Exchange, is_relayed: bool = False) -> Offer | None:
@@ -385,8 +264,8 @@ class Averager:
         Slices are chosen only now, so that they are not blocked by a partner that is distant or unreachable.
         """
         self.scores.record_route(exchange.partner, is_relayed)
-        free = self._slices_for(exchange.partner)
-        quota = self._slice_quota(exchange.partner, [each for each in self._open if each is not exchange])
+        free = self._open.slices_for(exchange.partner)
+        quota = self._open.slice_quota(exchange.partner, [each for each in self._open if each is not exchange])
         if not (count := min(1 + self.pacer.affordable_slices, len(free), quota)):
             exchange.declined = BUSY
             return None
@@ -412,7 +291,7 @@ class Averager:
         exchange.retry_after_s = answer.retry_after_ms / 1000
         exchange.declined = check_answer(offer, answer)
         if exchange.declined is None:
-            is_free = set(answer.slices) <= set(self._free_slices(except_for=[exchange]))
+            is_free = set(answer.slices) <= set(self._open.free_slices(except_for=[exchange]))
             self._begin(exchange, answer, offer.summary.work_weight, answer.work_weight)
             self.pacer.record_offer(is_accepted=True)
             if not is_free:  # This peer has yielded the slices to a crossing offer.
@@ -450,19 +329,15 @@ class Averager:
     def _answer(self, partner: str, offer: Offer) -> tuple[Answer, Exchange | None]:
         """Return the answer to an offer, together with the new exchange if the offer is accepted."""
         self._advance()
-        self.trust.record_offer(partner)
-        self._initiators.append(partner)
+        self._admission.record_offer(partner)
         own = self._replica.summary
-        slices = self._check(partner, offer, own) or self._choose_slices(partner, offer, own)
+        slices = self._check(partner, offer, own) or self._admission.choose_slices(partner, offer)
         if isinstance(slices, Refusal):
             # Transient refusals and bans are counted by the initiator.
             if slices.reason not in (*PASSING, "banned"):
                 self._stats.declined(partner, slices)
-            wait_s = self.pacer.refill_s(self._is_early(partner, offer, own)) if slices.reason == "budget" else 0.0
-            answer = Answer(reason=slices.reason, detail=slices.detail, round=own.round)
-            if slices.reason in ("budget", "busy"):
-                answer.retry_after_ms = int(1000 * min(wait_s + self._turn_s(offer), LONGEST_REST_S))
-            return answer, None
+            wait_ms = int(1000 * self._admission.retry_after_s(partner, offer, slices))
+            return Answer(reason=slices.reason, detail=slices.detail, round=own.round, retry_after_ms=wait_ms), None
         other = StateSummary.from_wire(offer.summary)
         exchange = Exchange("responder", partner, offer.exchange_id)
         exchange.partner_round = other.round
@@ -475,9 +350,8 @@ class Averager:
             swapped=should_swap(offer, self.pacer.allowance),
         )
         self._begin(exchange, answer, own.work_weight, other.work_weight)
-        self._open.append(exchange)
-        if self.pacer.is_in_debt or not self._free_slices():
-            answer.retry_after_ms = int(1000 * min(self._turn_s(offer), LONGEST_REST_S))
+        self._open.add(exchange)
+        answer.retry_after_ms = int(1000 * self._admission.retry_after_s(partner, offer, None))
         return answer, exchange
 
     def _check(self, partner: str, offer: Offer, own: StateSummary) -> Refusal | None:
@@ -493,40 +367,6 @@ class Averager:
         if offer.exchange_id in self._outcomes or any(each.exchange_id == offer.exchange_id for each in self._open):
             return Refusal("replayed", "this exchange id has already been used; generate a new one")
         return check_offer(offer, self._run.run_id, own, self._run.exchange.max_lag, self._model.count)
-
-    def _choose_slices(self, partner: str, offer: Offer, own: StateSummary) -> list[int] | Refusal:
-        """Return the offered slices that this peer has time and bandwidth for."""
-        if not (count := min(offer.max_slices, self.pacer.slices_to_accept(self._is_early(partner, offer, own)))):
-            return Refusal("budget", "no bandwidth to spare; retry later")
-        # If two offers cross, the peer with the smaller id keeps the slices that it has offered.
-        unanswered = [each for each in self._open if each.partner == partner and each.protocol is None]
-        free = self._slices_for(partner, except_for=unanswered if partner < self._members.peer_id else ())
-        # Unanswered offers do not count, because peers that are dialing each other would all decline.
-        accepted = [each for each in self._open if each.protocol is not None]
-        slices = choose_slices(offer.slices, free, min(count, self._slice_quota(partner, accepted)))
-        return slices if slices and not self._is_busy else BUSY
-
-    def _turn_s(self, offer: Offer) -> float:
-        """Return the time for which an initiator should wait if this peer has nothing to spare.
-
-        Faster peers would otherwise keep asking, and leave it no bandwidth for the partners of its own choice. They
-        wait until it can have exchanged with each of the other initiators, and made as many offers itself.
-        """
-        status = self._replica.status
-        sweep_s = max(self.allowed_sweep_s, 0.0 if status.is_done else status.step_s)  # A delta waits for a step.
-        allowed_bits = self.allowed_sweep_s * self.pacer.allowance
-        if offer.allowance_bits_per_s * sweep_s <= FASTER_RATIO * allowed_bits:
-            return 0.0
-        return 2 * (len(set(self._initiators)) - 1) * sweep_s * min(0.5, self.pacer.min_slices / self._model.count)
-
-    def _is_early(self, partner: str, offer: Offer, own: StateSummary) -> bool:
-        """Return whether a partner's turn has not come yet, in which case it is served only from spare bandwidth.
-
-        No partner can thus crowd out the others. Its turn comes later the less it contributes.
-        """
-        weight = min(1.0, self._relative_weight(partner, offer.summary.work_weight, own))
-        turns = min(MAX_TURNS, len(self._members.live) // 2, self.counts.exchanges)
-        return round(weight * self.scores.exchanges_since(partner)) < turns
 
     # ------------------------------------------------------------------ from the accepted offer to the delta
 
@@ -544,16 +384,13 @@ class Averager:
         )
         exchange.is_encoder = exchange.protocol.is_encoder
         self._reserve(exchange, len(slices) * self._model.slice_bytes)
-        exchange.held_until_s = runtime.monotonic()
-        if self.trust.is_trusted(exchange.partner):  # Other deltas are mostly discarded, so they replace no exchange.
-            exchange.held_until_s += max(MIN_HOLD_S, self._replica.status.round_s)
-            self._order.record(slices)
+        self._open.hold(exchange)
 
     async def _run_protocol(self, exchange: Exchange, stream: Stream) -> None:
         protocol = exchange.protocol
         assert protocol is not None
         await self._measure_norm(exchange)
-        refusal = LEAVING if self._leaving or self._suspended else self._members.check_access(exchange.partner)
+        refusal = LEAVING if self._leaving or self._open.is_suspended else self._members.check_access(exchange.partner)
         if refusal is not None:
             exchange.abandon(refusal)
         compute_s = max(exchange.partner_compute_ms, self._compute_ms) / 1000
@@ -587,8 +424,7 @@ class Averager:
             self._cpu_s = max(exchange.driver.cpu_s, 0.0 if exchange.applied else self._cpu_s)
         if exchange.role == "responder":
             self._outcomes[exchange.exchange_id] = exchange.applied
-        elif self.scores.is_relayed(exchange.partner):
-            self._relay_free_s = runtime.monotonic() + 8 * exchange.bytes[0] / RELAYED_BITS_PER_S
+        self.matchmaker.record_traffic(exchange)
         if not exchange.applied:
             self._record_failure(exchange, exchange.refusal())
         elif self._has_left:
@@ -607,9 +443,9 @@ class Averager:
 
         exchange.divergence = estimate_divergence(exchange.delta.distance, exchange.sweeps, exchange.model_norm)
         asyncio.wrap_future(self._deltas.add(exchange)).add_done_callback(record_result)
-        self.neighbors.record_exchange(exchange.partner, exchange.role == "initiator")
+        self.matchmaker.neighbors.record_exchange(exchange.partner, exchange.role == "initiator")
         is_trusted = self.trust.is_trusted(exchange.partner)
-        self._sweep.record(len(exchange.slices) if is_trusted else 0, runtime.monotonic())
+        self._observer.sweeps.record(len(exchange.slices) if is_trusted else 0, runtime.monotonic())
         event = exchange.event(self._replica.status.round, self.pacer.bandwidth.bits_per_s, self.pacer.allowance)
         self._stats.done(event)
         if exchange.retry_after_s:
@@ -625,12 +461,7 @@ class Averager:
             wasted = Effect(0.0, exchange.sweeps, exchange.pull, self._replica.status.step)
             self.trust.record_effect(exchange.partner, wasted)
 
-    # ------------------------------------------------------------------ slices and bandwidth
-
-    @property
-    def allowed_sweep_s(self) -> float:
-        """Time in which the allowance pays for exchanging the whole model once, in seconds."""
-        return 8 * self._model.slice_bytes * self._model.count / self.pacer.allowance
+    # ------------------------------------------------------------------ time and bandwidth
 
     @property
     def interval_s(self) -> float:
@@ -650,49 +481,10 @@ class Averager:
         """Maximum time, in milliseconds, that this peer may spend computing without sending a message."""
         return min(MAX_COMPUTE_MS, int(2000 * max(self._replica.status.step_s, self._cpu_s)) + 1000)
 
-    @property
-    def _active(self) -> list[Exchange]:
-        """The exchanges in progress, excluding those whose outcome is being queried."""
-        return [exchange for exchange in self._open if exchange.active]
-
-    @property
-    def _is_busy(self) -> bool:
-        return self._suspended or self._replica.status.is_stalled or len(self._open) >= MAX_OPEN
-
-    def _slice_quota(self, partner: str, counted: Sequence[Exchange]) -> int:
-        """Return the maximum number of slices for another exchange with a partner.
-
-        An exchange covers at most half of the model. If there are other peers, so do all exchanges with one partner,
-        because a partner that stalls would otherwise block all averaging.
-        """
-        shared = [each for each in counted if each.partner == partner]
-        if len(shared) >= MAX_PER_PARTNER:
-            return 0
-        held = sum(len(each.slices) for each in shared) if shared and len(self._members.live) > 1 else 0
-        return max(0, math.ceil(self._model.count / 2) - held)
-
-    def _free_slices(self, except_for: Sequence[Exchange] = ()) -> list[int]:
-        """Return the slices that no exchange holds and that have no pending delta, least recently exchanged first."""
-        holding = [each for each in self._active if each.held_until_s > runtime.monotonic()] + self._deltas.pending
-        return self._order.stalest({index for each in holding if each not in except_for for index in each.slices})
-
-    def _slices_for(self, partner: str, except_for: Sequence[Exchange] = ()) -> list[int]:
-        """Return the free slices in order of preference.
-
-        Exchanges with a distrusted partner leave the order unchanged, so a random order keeps them from repeating.
-        """
-        free = self._free_slices(except_for)
-        return free if self.trust.is_trusted(partner) else self._random.sample(free, len(free))
-
     def _reserve(self, exchange: Exchange, size_bytes: float) -> None:
         """Change the number of tokens that an exchange has taken from the bucket."""
         self.pacer.spend(size_bytes - exchange.reserved_bytes)
         exchange.reserved_bytes = size_bytes
-
-    def _relative_weight(self, partner: str, claimed: float, own: StateSummary) -> float:
-        """Return the ratio of a partner's work weight to this peer's, capped and multiplied by the trust in it."""
-        ratio = self._run.exchange.cap_weight(claimed) / own.work_weight
-        return self.trust.trust(partner) * min(ratio, MAX_PREFERENCE)
 
     # ------------------------------------------------------------------ reports
 
@@ -714,7 +506,7 @@ class Averager:
     @property
     def partners(self) -> tuple[str, ...]:
         """Peer ids of the partners in the active exchanges."""
-        return tuple(dict.fromkeys(exchange.partner for exchange in self._active if exchange.protocol is not None))
+        return tuple(dict.fromkeys(exchange.partner for exchange in self._open.active if exchange.protocol is not None))
 
     @property
     def claims(self) -> Claims:
@@ -742,69 +534,6 @@ class Averager:
         """Return the number of bytes sent in the exchanges that have ended since the last call."""
         before_bytes, self._reported_bytes = self._reported_bytes, self.counts.bytes_sent
         return self._reported_bytes - before_bytes
-
-    async def _keep_observing(self) -> None:
-        checked_round = self._replica.status.round
-        while True:
-            self._deltas.update_trust()
-            self._observe_swarm()
-            if (round := self._replica.status.round) != checked_round:
-                checked_round = round
-                self._check_contribution()
-                self._check_partners()
-            await asyncio.sleep(OBSERVE_S)
-
-    def _observe_swarm(self) -> None:
-        """Tell the replica how fast it is being mixed, and what the other peers do. Distrusted peers count as idle."""
-        replica = self._replica
-        live = [each for each in self._members.live if self._members.is_possible(each.summary)]
-        idle = {each.peer_id for each in live if not self.trust.is_trusted(each.peer_id)}
-        sweep_s = self._sweep.estimate(runtime.monotonic(), self.allowed_sweep_s, replica.status.round_s)
-        replica.queue.send("swarm", partial(replica.observe_swarm, live, self._members.count, idle))
-        if self._run.exchange.per_round:
-            replica.queue.send("mixing", partial(replica.observe_mixing, sweep_s, self._stats.divergence.median))
-
-    def _check_partners(self) -> None:
-        live = self._members.live
-        outliers: set[str] = set()
-        # A peer can overstate its speed in its record, which spends the budget, or in its work weight.
-        for own, claims in (
-            (self._replica.clock.work_per_s, [each.claims.tokens_per_s for each in live]),
-            (self._replica.work_weight**2, [each.summary.work_weight**2 for each in live]),
-        ):
-            counted = plausible_speeds(own, claims, self._run.exchange.max_speed)
-            for member, claim, speed in zip(live, claims, counted, strict=True):
-                if own and len(live) > 1 and (claim or 0.0) > REPORTED_EXCESS * speed:
-                    outliers.add(member.peer_id)
-        self._stats.report_distrusted({each.peer_id for each in live}, self._advice, outliers)
-
-    def _check_contribution(self) -> None:
-        """Raise an alarm if this peer trains too slowly to contribute or uploads too little for the model size."""
-        unit, live = self._run.unit, self._members.live
-        speeds = [each.claims.tokens_per_s for each in live if each.claims.tokens_per_s]
-        clock = self._replica.clock
-        # Unlike the claimed speed, the speed of a typical step does not depend on pauses of the training loop.
-        if speeds and clock.is_speed_known and (own := clock.work_per_s) and not self._run.exchange.equal_weights:
-            typical = median_low(speeds)
-            detail = (
-                f"this peer is too slow to contribute ({own:.3g} {unit}/s, compared with a median of {typical:.3g}); "
-                "use a GPU, or join a run with a smaller model"
-            )
-            self._stats.check_minimum("slow-device", own / typical, MIN_RELATIVE_SPEED, detail)
-        round_s = self._run.round_seconds or self._replica.status.round_s
-        if live and self.pacer.is_allowance_known and round_s:
-            sweep_s = self.allowed_sweep_s
-            detail = (
-                f"this peer needs {duration(sweep_s)} to exchange the model once, so most of its work is lost. Allow "
-                f"{rate(self.pacer.allowance * sweep_s / round_s)} for exchanges (--max-upload, --share), or choose a "
-                "smaller model"
-            )
-            self._stats.check_minimum("slow-upload", round_s / sweep_s, 1 / MAX_SWEEP_ROUNDS, detail)
-
-    @property
-    def _advice(self) -> str:
-        """What the user can do about distrusted peers, with {} in place of their ids."""
-        return ". ".join(filter(None, ["" if self._run.exchange.non_iid else NON_IID_ADVICE, self._block_advice]))
 
 
 async def _receive_answer(stream: Stream) -> Answer:

@@ -11,7 +11,7 @@ import tenacity
 
 from peer.averaging.divergence import ALARM_ON, DivergenceMonitor
 from peer.averaging.exchange import Exchange
-from peer.averaging.partners import OFFENSES_UNTIL_BAN, PeerScores
+from peer.averaging.partners import MAX_PREFERENCE, OFFENSES_UNTIL_BAN, PeerScores
 from peer.averaging.trust import PartnerTrust
 from peer.core.member import Member
 from peer.errors import Refusal, Unreachable
@@ -72,6 +72,10 @@ class ExchangeStats:
     def usual_refusal(self) -> Refusal | None:
         """The most frequent reason for which attempts have failed since the last exchange, if any."""
         return mode(reversed(self._refusals)) if self._refusals else None
+
+    def relative_weight(self, partner: str, ratio: float) -> float:
+        """Return the ratio of a partner's work weight to this peer's, capped and multiplied by the trust in it."""
+        return self.trust.trust(partner) * min(ratio, MAX_PREFERENCE)
 
     def done(self, exchange: events.ExchangeDone) -> None:
         """Record a completed exchange."""

@@ -138,13 +138,15 @@ class Pacer:
         budget: The user's bandwidth limits.
         slice_bytes: Number of bytes that each side uploads per slice.
         now_s: The current monotonic time.
+        slices: Number of slices of the model.
 
     Attributes:
         bandwidth: The estimate of the upload bandwidth. The caller adds the measurements.
         min_slices: Number of slices that this peer saves up for before it makes an offer.
     """
 
-    def __init__(self, budget: BandwidthBudget, slice_bytes: float, now_s: float) -> None:
+    def __init__(self, budget: BandwidthBudget, slice_bytes: float, now_s: float, slices: int = 1) -> None:
+        self.slices = slices
         self.bandwidth = BandwidthEstimator()
         self._budget = budget
         self._slice_bytes = slice_bytes
@@ -159,6 +161,11 @@ class Pacer:
     def allowance(self) -> float:
         """The rate at which exchanges may upload, in bit/s."""
         return self._budget.allowance(self.bandwidth.bits_per_s or START_BITS_PER_S)
+
+    @property
+    def sweep_s(self) -> float:
+        """Time in which the allowance pays for exchanging the whole model once, in seconds."""
+        return 8 * self._slice_bytes * self.slices / self.allowance
 
     @property
     def is_allowance_known(self) -> bool:

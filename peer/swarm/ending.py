@@ -153,7 +153,7 @@ class Ending:
         began_s = progress_s = runtime.monotonic()
         first_round = replica.status.round
         while is_current() and runtime.monotonic() < progress_s + self._patience_s:
-            self._averager.retry_partners()
+            self._averager.matchmaker.retry_partners()
             await replica.queue.run(lambda _: replica.measure_fingerprint())
             await self._compare_records()
             max_round = first_round + replica.limits.max_rounds(runtime.monotonic() - began_s)
@@ -221,7 +221,7 @@ class Ending:
         if not replica.run.exchange.per_round:
             return 0.0
         waiting_s = min(max(replica.limits.max_lag * replica.status.round_s, MIN_PATIENCE_S), MAX_PATIENCE_S)
-        averaging_s = min(SWEEPS * self._averager.allowed_sweep_s, MAX_TRANSFER_S)
+        averaging_s = min(SWEEPS * self._averager.pacer.sweep_s, MAX_TRANSFER_S)
         return waiting_s + (averaging_s if self._find_online() else 0.0)
 
     @property

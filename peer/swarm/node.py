@@ -394,7 +394,7 @@ class Node:
             if not parts.ending.is_confirmed:
                 await parts.sync.poll(Stage.TRAINING if is_responsive else Stage.DONE)
             if parts.replica.status.revision != revision:
-                parts.averager.retry_partners()
+                parts.averager.matchmaker.retry_partners()
 
     async def _check_start(self) -> None:
         """Make sure that the signed start allows the progress of the organizer's peer, and of those just ahead."""

@@ -152,7 +152,7 @@ async def test_concurrent_exchanges_never_share_a_slice(tmp_path: Path, delays_s
 
 
 def assert_disjoint_slices(peer: ExchangePeer) -> None:
-    running = [each for each in peer.averager._active if each.protocol is not None]
+    running = [each for each in peer.averager._open.active if each.protocol is not None]
     slices = [index for each in (*running, *peer.averager._deltas.pending) for index in each.slices]
     assert len(slices) == len(set(slices))
 
@@ -171,7 +171,7 @@ async def test_a_late_crossing_offer_does_not_reuse_a_slice_whose_delta_is_pendi
         queue, ben.replica.queue = ben.replica.queue, StepQueue(ben.replica.lock)
         ben.replica.queue.serve = queue.serve  # type: ignore[method-assign]  # a step that does not end
         offering = asyncio.create_task(ben.offer_to("ann"))
-        await until(lambda: ben.averager._open and ben.averager._open[0].slices)
+        await until(lambda: any(each.slices for each in ben.averager._open))
         await ann.offer_to("ben")
         await until(lambda: ann.is_idle)
         released.set()
@@ -261,7 +261,7 @@ async def test_missing_partner_is_logged_with_the_reason(tmp_path: Path) -> None
         folder.mkdir()
         ann = ExchangePeer(FaultyNetwork(hub, "ann"), folder)
         ben = ExchangePeer(FaultyNetwork(hub, "ben"), folder, init_hash="other" if state == "incompatible" else "same")
-        ben.averager._suspended = state == "busy"
+        ben.averager._open.is_suspended = state == "busy"
         async with training(ann, *([] if state == "alone" else [ben]), offering=[ann]):
             if state == "blocked":
                 hub.kill("ben")

@@ -222,7 +222,7 @@ TASKS = (
     "MemberList.run",
     "StateServer.run",
     "Averager.run",
-    "Averager._keep_observing",
+    "SwarmObserver.run",
 )
 
 

@@ -1,0 +1,124 @@
+"""Chooses the partner of a peer's next offer. `peer.averaging.partners` has the rule by which neighbors take turns."""
+
+from __future__ import annotations
+
+import math
+import random
+from dataclasses import replace
+from functools import partial
+
+from peer.averaging.exchange import Exchange
+from peer.averaging.neighbors import Neighbors
+from peer.averaging.open_exchanges import OpenExchanges
+from peer.averaging.outcomes import ExchangeStats
+from peer.averaging.partners import MAX_PREFERENCE, choose_partner
+from peer.core.liveness import is_fresh
+from peer.core.member import Member
+from peer.core.summary import StateSummary, check_partner
+from peer.errors import Refusal
+from peer.membership.member_list import MemberList
+from peer.replica.replica import Replica
+from peer.system import runtime
+
+RELAYED_BITS_PER_S = 1e6
+"""Maximum upload rate of the exchanges that a peer offers through relays, which are other volunteers' connections.
+
+These exchanges also run one at a time, because a relay accepts only two connections per peer.
+"""
+
+
+class Matchmaker:
+    """Keeps a peer's neighbors, and picks one of them for each offer.
+
+    Args:
+        generator: Breaks ties between partners.
+
+    Attributes:
+        neighbors: The peers to which exchanges are offered.
+    """
+
+    def __init__(
+        self,
+        members: MemberList,
+        replica: Replica,
+        stats: ExchangeStats,
+        exchanges: OpenExchanges,
+        generator: random.Random,
+    ) -> None:
+        self.neighbors = Neighbors(random.Random(runtime.rng().randbytes(16)))
+        self._members = members
+        self._replica = replica
+        self._stats = stats
+        self._scores = stats.scores
+        self._exchanges = exchanges
+        self._random = generator
+        self._relay_free_s = -math.inf  # earliest time of the next offer through a relay
+
+    def choose(self) -> Member | Refusal:
+        """Return the next partner, or the reason why there is none."""
+        own = self._replica.summary
+        round_s = self._replica.status.round_s
+        max_lag = self._replica.limits.max_lag + (int(self._members.record_age_s / round_s) if round_s else 0)
+        neighbors = self._select_neighbors(own, max_lag)
+        self._scores.record_neighbors(neighbors)
+        checked = [(each, check_partner(own, each.summary)) for each in neighbors if self._can_offer_to(each.peer_id)]
+        refusals = [refusal for _, refusal in checked if refusal is not None]
+        if refusals and len(refusals) == len(checked):
+            return refusals[0]
+        return choose_partner(
+            [member for member, refusal in checked if refusal is None],
+            self._members.peer_id,
+            own.round,
+            max_lag,
+            self._scores,
+            runtime.monotonic(),
+            self._random,
+            partial(self._preference, own),
+        )
+
+    def record_traffic(self, exchange: Exchange) -> None:
+        """Record what an exchange has uploaded, whether or not it has succeeded."""
+        if exchange.role == "initiator" and self._scores.is_relayed(exchange.partner):
+            self._relay_free_s = runtime.monotonic() + 8 * exchange.bytes[0] / RELAYED_BITS_PER_S
+
+    def retry_partners(self) -> None:
+        """End the backoff after failures, whose causes may be gone. Bans and requested delays remain."""
+        for member in self._members.live:
+            backoff = self._scores.backoff(member.peer_id)
+            if backoff.failures and not backoff.offenses:
+                self._scores.reset_failures(member.peer_id)
+
+    def _preference(self, own: StateSummary, member: Member) -> float:
+        """Return what an exchange with a member is worth, relative to one with an equal peer.
+
+        A partner that mixes faster is closer to the swarm's mean, and passes this peer's work on sooner.
+        """
+        mixing = self._replica.sweep_s / member.claims.sweep_s if member.claims.sweep_s else 1.0
+        mixing = min(mixing, MAX_PREFERENCE) if mixing < math.inf else 1.0
+        weight = self._replica.run.exchange.cap_weight(member.claims.state.work_weight)
+        return mixing * self._stats.relative_weight(member.peer_id, weight / own.work_weight)
+
+    def _select_neighbors(self, own: StateSummary, max_lag: int) -> list[Member]:
+        """Update the neighbors. One that has no current record is presumed to keep up until it refuses an offer."""
+        members = self._members.live
+        now_s = self._members.now()
+        live = {each.peer_id: each for each in [each for each in members if is_fresh(each, now_s)] or members}
+
+        def is_good(peer_id: str) -> bool:
+            record = live.get(peer_id)
+            if record and (abs(record.round - own.round) > max_lag or check_partner(own, record.summary)):
+                return False
+            has_failed = self._scores.backoff(peer_id).failures or self._members.check_access(peer_id)
+            return self._stats.trust.is_trusted(peer_id) and not has_failed
+
+        return [
+            each if each.peer_id in live else each.with_summary(replace(own, work_weight=each.summary.work_weight))
+            for each in self.neighbors.select(list(live.values()), not self._members.knows_all, is_good)
+        ]
+
+    def _can_offer_to(self, partner: str) -> bool:
+        exchanges = self._exchanges
+        if self._scores.is_relayed(partner):
+            is_relay_busy = any(self._scores.is_relayed(each.partner) for each in exchanges)
+            return runtime.monotonic() >= self._relay_free_s and not is_relay_busy
+        return not exchanges.unanswered(partner) and exchanges.slice_quota(partner, list(exchanges)) > 0

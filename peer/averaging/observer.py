@@ -1,0 +1,112 @@
+"""Tells the replica how fast it is being mixed and what the others do, and raises the alarms that follow from that."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from statistics import median_low
+
+from peer.averaging.outcomes import ExchangeStats
+from peer.averaging.pacing import Pacer, SweepTimer
+from peer.core.token_count import plausible_speeds
+from peer.membership.member_list import MemberList
+from peer.replica.replica import Replica
+from peer.system import runtime
+from peer.units import duration, rate
+
+OBSERVE_S = 1.0
+"""Interval at which the replica is told about the swarm."""
+
+MIN_RELATIVE_SPEED = 0.01
+"""Ratio of this peer's training speed to the median speed of the other peers below which an alarm is raised."""
+
+MAX_SWEEP_ROUNDS = 10
+"""Number of rounds needed to exchange the whole model once, above which an alarm is raised."""
+
+REPORTED_EXCESS = 2.0
+"""A peer is reported if it claims a speed that is this many times as high as the one that counts."""
+
+NON_IID_ADVICE = "If peers are meant to train on different data, use a run with exchange.non_iid = true"
+
+
+class SwarmObserver:
+    """Watches the swarm on behalf of one replica.
+
+    Args:
+        block_advice: Tells the user how to block distrusted peers, with {} in place of their ids.
+
+    Attributes:
+        sweeps: Measures how fast this peer exchanges. The caller records the completed exchanges.
+    """
+
+    def __init__(
+        self, members: MemberList, replica: Replica, stats: ExchangeStats, pacer: Pacer, block_advice: str
+    ) -> None:
+        self._members = members
+        self._replica = replica
+        self._run = replica.run
+        self._stats = stats
+        self._pacer = pacer
+        self._advice = ". ".join(filter(None, ["" if self._run.exchange.non_iid else NON_IID_ADVICE, block_advice]))
+        self.sweeps = SweepTimer(pacer.slices, runtime.monotonic())
+
+    async def run(self, update_trust: Callable[[], None]) -> None:
+        """Observe the swarm until cancelled, and check for problems once per round."""
+        self.sweeps = SweepTimer(self._pacer.slices, runtime.monotonic())
+        checked_round = self._replica.status.round
+        while True:
+            update_trust()
+            self._observe_swarm()
+            if (round := self._replica.status.round) != checked_round:
+                checked_round = round
+                self._check_contribution()
+                self._check_partners()
+            await asyncio.sleep(OBSERVE_S)
+
+    def _observe_swarm(self) -> None:
+        """Send the current estimates to the replica. Distrusted peers count as idle."""
+        replica = self._replica
+        live = [each for each in self._members.live if self._members.is_possible(each.summary)]
+        idle = {each.peer_id for each in live if not self._stats.trust.is_trusted(each.peer_id)}
+        sweep_s = self.sweeps.estimate(runtime.monotonic(), self._pacer.sweep_s, replica.status.round_s)
+        replica.queue.send("swarm", partial(replica.observe_swarm, live, self._members.count, idle))
+        if self._run.exchange.per_round:
+            replica.queue.send("mixing", partial(replica.observe_mixing, sweep_s, self._stats.divergence.median))
+
+    def _check_partners(self) -> None:
+        live = self._members.live
+        outliers: set[str] = set()
+        # A peer can overstate its speed in its record, which spends the budget, or in its work weight.
+        for own, claims in (
+            (self._replica.clock.work_per_s, [each.claims.tokens_per_s for each in live]),
+            (self._replica.work_weight**2, [each.summary.work_weight**2 for each in live]),
+        ):
+            counted = plausible_speeds(own, claims, self._run.exchange.max_speed)
+            for member, claim, speed in zip(live, claims, counted, strict=True):
+                if own and len(live) > 1 and (claim or 0.0) > REPORTED_EXCESS * speed:
+                    outliers.add(member.peer_id)
+        self._stats.report_distrusted({each.peer_id for each in live}, self._advice, outliers)
+
+    def _check_contribution(self) -> None:
+        """Raise an alarm if this peer trains too slowly to contribute or uploads too little for the model size."""
+        unit, live = self._run.unit, self._members.live
+        speeds = [each.claims.tokens_per_s for each in live if each.claims.tokens_per_s]
+        clock = self._replica.clock
+        # Unlike the claimed speed, the speed of a typical step does not depend on pauses of the training loop.
+        if speeds and clock.is_speed_known and (own := clock.work_per_s) and not self._run.exchange.equal_weights:
+            typical = median_low(speeds)
+            detail = (
+                f"this peer is too slow to contribute ({own:.3g} {unit}/s, compared with a median of {typical:.3g}); "
+                "use a GPU, or join a run with a smaller model"
+            )
+            self._stats.check_minimum("slow-device", own / typical, MIN_RELATIVE_SPEED, detail)
+        round_s = self._run.round_seconds or self._replica.status.round_s
+        if live and self._pacer.is_allowance_known and round_s:
+            sweep_s = self._pacer.sweep_s
+            detail = (
+                f"this peer needs {duration(sweep_s)} to exchange the model once, so most of its work is lost. Allow "
+                f"{rate(self._pacer.allowance * sweep_s / round_s)} for exchanges (--max-upload, --share), or choose a "
+                "smaller model"
+            )
+            self._stats.check_minimum("slow-upload", round_s / sweep_s, 1 / MAX_SWEEP_ROUNDS, detail)

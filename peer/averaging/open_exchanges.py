@@ -1,0 +1,140 @@
+"""The exchanges that a peer has in progress, and the slices that they hold.
+
+A slice takes part in only one exchange at a time, so concurrent exchanges are independent.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Iterator, Sequence
+
+from peer.averaging.delta_queue import DeltaQueue
+from peer.averaging.exchange import Exchange
+from peer.averaging.slices import SliceOrder
+from peer.averaging.trust import PartnerTrust
+from peer.errors import Refusal
+from peer.membership.member_list import MemberList
+from peer.replica.replica import Replica
+from peer.system import runtime
+
+MAX_OPEN = 16
+MAX_PER_PARTNER = 6
+"""Maximum number of open exchanges, in total and with one partner.
+
+An exchange takes about 20 round trips, most of them in TCP slow start, so a peer with a long delay needs many
+concurrent exchanges to use its allowance. Otherwise, the token bucket keeps their number far below these limits.
+"""
+
+MIN_HOLD_S = 10.0
+"""An exchange holds its slices for one round or this many seconds, whichever is longer.
+
+A stalling partner therefore cannot block them. If a slower exchange completes after all, its delta is outdated but
+still preserves the mean of the weights.
+"""
+
+BUSY = Refusal("busy", "busy with other exchanges; retry later")
+
+
+class OpenExchanges:
+    """The exchanges between their offer and their end, oldest first.
+
+    Args:
+        deltas: Holds the exchanges that have ended, but whose deltas have not been applied yet.
+        slices: Number of slices of the model.
+        generator: Shuffles the slices for distrusted partners.
+
+    Attributes:
+        is_suspended: Whether the state is being replaced, so that no exchange may read it.
+    """
+
+    def __init__(
+        self,
+        members: MemberList,
+        replica: Replica,
+        trust: PartnerTrust,
+        deltas: DeltaQueue,
+        slices: int,
+        generator: random.Random,
+    ) -> None:
+        self.is_suspended = False
+        self._members = members
+        self._replica = replica
+        self._trust = trust
+        self._deltas = deltas
+        self._slices = slices
+        self._random = generator
+        self._exchanges: list[Exchange] = []
+        self._order = SliceOrder(slices)
+
+    def __iter__(self) -> Iterator[Exchange]:
+        return iter(self._exchanges)
+
+    def __len__(self) -> int:
+        return len(self._exchanges)
+
+    def add(self, exchange: Exchange) -> None:
+        """Add an exchange that has been offered or accepted."""
+        self._exchanges.append(exchange)
+
+    def remove(self, exchange: Exchange) -> None:
+        """Remove an exchange that has ended."""
+        self._exchanges.remove(exchange)
+
+    @property
+    def active(self) -> list[Exchange]:
+        """The exchanges that can still produce a delta."""
+        return [each for each in self if each.active]
+
+    @property
+    def accepted(self) -> list[Exchange]:
+        """The exchanges whose offer has been accepted."""
+        return [each for each in self if each.protocol is not None]
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether no further exchange may be opened."""
+        return self.is_suspended or self._replica.status.is_stalled or len(self) >= MAX_OPEN
+
+    def unanswered(self, partner: str) -> list[Exchange]:
+        """Return the offers to a partner that are waiting for its answer."""
+        return [each for each in self if each.partner == partner and each.protocol is None]
+
+    def hold(self, exchange: Exchange) -> None:
+        """Reserve the slices of an accepted exchange, unless its delta will mostly be discarded."""
+        exchange.held_until_s = runtime.monotonic()
+        if self._trust.is_trusted(exchange.partner):
+            exchange.held_until_s += max(MIN_HOLD_S, self._replica.status.round_s)
+            self._order.record(exchange.slices)
+
+    def evict_stalled(self) -> None:
+        """If all slots are taken, abort the oldest exchange that no longer holds its slices."""
+        if len(self) < MAX_OPEN or len(active := self.active) < MAX_OPEN:
+            return
+        if overdue := [each for each in active if each.held_until_s <= runtime.monotonic()]:
+            overdue[0].abandon(Refusal("silent", "the exchange was too slow, and its slot was needed"))
+
+    def free_slices(self, except_for: Sequence[Exchange] = ()) -> list[int]:
+        """Return the slices that no exchange holds and that have no pending delta, least recently exchanged first."""
+        holding = [*(each for each in self.active if each.held_until_s > runtime.monotonic()), *self._deltas.pending]
+        return self._order.stalest({index for each in holding if each not in except_for for index in each.slices})
+
+    def slices_for(self, partner: str, except_for: Sequence[Exchange] = ()) -> list[int]:
+        """Return the free slices in order of preference.
+
+        Exchanges with a distrusted partner leave the order unchanged, so a random order keeps them from repeating.
+        """
+        free = self.free_slices(except_for)
+        return free if self._trust.is_trusted(partner) else self._random.sample(free, len(free))
+
+    def slice_quota(self, partner: str, counted: Sequence[Exchange]) -> int:
+        """Return the maximum number of slices for another exchange with a partner, given the `counted` exchanges.
+
+        An exchange covers at most half of the model. If there are other peers, so do all exchanges with one partner,
+        because a partner that stalls would otherwise block all averaging.
+        """
+        shared = [each for each in counted if each.partner == partner]
+        if len(shared) >= MAX_PER_PARTNER:
+            return 0
+        held = sum(len(each.slices) for each in shared) if shared and len(self._members.live) > 1 else 0
+        return max(0, math.ceil(self._slices / 2) - held)
