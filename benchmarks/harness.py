@@ -17,7 +17,7 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from multiprocessing import get_context, parent_process
 from pathlib import Path
@@ -29,8 +29,11 @@ import psutil
 import torch
 
 from peer.errors import ConfigError
+from peer.membership import invitations, organizer
+from peer.membership.amendment_store import AmendmentStore
 from peer.monitoring.event_log import Tail
 from peer.monitoring.events import EventRecord
+from peer.net.join_link import JoinLink
 from peer.run import Run
 from peer.storage.home import Home
 from peer.system.cpu import release_freed_memory
@@ -269,12 +272,16 @@ class EmulatedSwarm:
         """Start the bootstrap node, or another command that prints its address in the same way, and wait for it."""
         where = ("--port", "7700", "--announce", self.network.address(BOOTSTRAP), "--home", str(self.folder / "node"))
         child = self._launch(BOOTSTRAP, "node", command or [*PEER, "bootstrap", *where])
-        deadline = time.monotonic() + STARTUP_TIMEOUT_S
-        while not (found := _ADDRESS.findall(child.log.read_text(errors="replace"))):
-            if child.process.poll() is not None or time.monotonic() > deadline:
-                raise BenchmarkError(f"the bootstrap node did not start{child.log_tail()}")
-            time.sleep(POLL_S)
-        self.bootstrap_address = found[0]
+        self.bootstrap_address = self._wait_for_output(child, _ADDRESS)
+        return child.process
+
+    def start_auxiliary(self, link: JoinLink, *options: str) -> subprocess.Popen[bytes]:
+        """Start an auxiliary peer in place of the bootstrap node, and wait until it listens."""
+        child = self._launch(
+            BOOTSTRAP, "node", [*PEER, "auxiliary", str(link), "--home", str(self.folder / "node"), *options]
+        )
+        self._wait_for_output(child, re.compile("TCP ports"))
+        self.bootstrap_address = link.bootstraps[0]
         return child.process
 
     def start_peer(self, host: int, command: Sequence[str] | None = None, name: str = "") -> EmulatedPeer:
@@ -317,6 +324,14 @@ class EmulatedSwarm:
         for peer in self.peers:
             peer.events += peer.tail.new()
 
+    def _wait_for_output(self, child: ChildProcess, pattern: re.Pattern[str]) -> str:
+        deadline = time.monotonic() + STARTUP_TIMEOUT_S
+        while not (found := pattern.findall(child.log.read_text(errors="replace"))):
+            if child.process.poll() is not None or time.monotonic() > deadline:
+                raise BenchmarkError(f"the bootstrap node did not start{child.log_tail()}")
+            time.sleep(POLL_S)
+        return str(found[0])
+
     def _launch(self, host: int, name: str, command: Sequence[str]) -> ChildProcess:
         """Start a command on a host, and append its output to the named log."""
         path = self.folder / f"{name}.log"
@@ -332,6 +347,15 @@ class EmulatedSwarm:
                 process_group=0,
             )
         return ChildProcess(process, path)
+
+
+def appoint_auxiliary(run: Run, home: Home, host: str, port: int) -> JoinLink:
+    """Appoint an auxiliary peer in the organizer's home as `peer run appoint` does, and return its link."""
+    store = AmendmentStore(run, home.amendment(run.run_id))
+    draft = organizer.draft_amendment(run, store.current, confirmed=True, start_over=False)
+    access, _, link = invitations.appoint(draft.access, run, home, host, port)
+    organizer.sign_and_save(store, replace(draft, access=access), organizer.organizer_key(home, run))
+    return link
 
 
 def padded_steps(step_s: float) -> AbstractContextManager[object]:

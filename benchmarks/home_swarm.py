@@ -4,6 +4,9 @@
 Runs a swarm of grids/home_swarm.toml with `peer join` processes on an emulated network, and in the simulator. Steps are
 padded by sleeping, as if each peer had its own GPU. The baseline is the fastest daemon, given 1, 2 and 4 times the
 time. Requires Linux and root. Exits with 1 if the two speed-ups differ by more than 20 %.
+
+The "thin" swarm is not simulated. It runs three times instead: by gossip, with an auxiliary peer, and with an auxiliary
+peer that is killed halfway.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from argparse import ArgumentParser, Namespace
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -25,7 +29,18 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a sc
 import numpy as np
 import torch
 
-from benchmarks.harness import ROOT, EmulatedPeer, EmulatedSwarm, Report, log, padded_steps, run_benchmark
+from benchmarks.harness import (
+    BOOTSTRAP,
+    ROOT,
+    EmulatedPeer,
+    EmulatedSwarm,
+    Report,
+    appoint_auxiliary,
+    log,
+    padded_steps,
+    run_benchmark,
+)
+from peer import SwarmConfig, create_run
 from peer.cli.main import main as run_peer
 from peer.lm.data.sampler import heldout_batches
 from peer.lm.evaluation import HeldOutComparison
@@ -39,8 +54,13 @@ from peer.storage.home import Home
 from tests.wan import Line
 
 GRID = ROOT / "benchmarks" / "grids" / "home_swarm.toml"
-SWARMS = ("unequal", "equal")
+SWARMS = ("unequal", "equal", "thin")
 TIMES = (1, 2, 4)
+THIN_BASELINES = ("alone, 1/4 × the time", "alone, 1/2 × the time", "alone, 1 × the time")
+
+AUXILIARY_RATIO = 4
+"""The upload limit of the auxiliary peer, as a multiple of what all members together may upload."""
+
 DOWNLOAD_RATIO = 5
 """Download bandwidth of a home connection, as a multiple of its upload bandwidth."""
 
@@ -87,6 +107,22 @@ def measure(options: Namespace, folder: Path) -> Report:
         return dict(json.loads(saved.read_text()))
 
     folder.mkdir(parents=True, exist_ok=True)
+    if options.swarm == "thin":
+        alone = [
+            run_once(label, f"alone-{times / 4:g}", train_daemons)
+            for label, times in zip(THIN_BASELINES, TIMES, strict=True)
+        ]
+        rows = [
+            run_once("thin", name, partial(train_daemons, auxiliary_share=share)) | {"run": label}
+            for name, label, share in (
+                ("thin", "gossip", 0.0),
+                ("thin-auxiliary", "with an auxiliary peer", 1.0),
+                ("thin-killed", "which is killed halfway", 0.5),
+            )
+        ]
+        for row in (*alone, *rows):
+            row["speedup"] = speedup(row["loss"], [each["loss"] for each in alone])
+        return Report(describe(experiments["thin"], rows[0]["parameters"]), COLUMNS, [*alone, *rows])
     real = run_once(options.swarm, options.swarm, train_daemons)
     alone = [run_once(f"alone, {times} × the time", f"alone-{times}", train_daemons) for times in TIMES]
     simulated = run_once(options.swarm, f"{options.swarm}-simulated", lambda experiment, _: simulate(experiment))
@@ -95,11 +131,16 @@ def measure(options: Namespace, folder: Path) -> Report:
     for row in (real, simulated):
         row["speedup"] = speedup(row["loss"], [each["loss"] for each in alone])
     is_close = abs(real["speedup"] / simulated["speedup"] - 1) <= MAX_DIFFERENCE
-    links = experiments[options.swarm].load_links().peers
-    kinds = Counter(f"steps of {each.step_s:g} s and {each.up_mbit:.2f} Mbit/s" for each in links)
-    title = f"{real['parameters']:,} parameters; " + ", ".join(f"{count} × {kind}" for kind, count in kinds.items())
     failures = [] if is_close else ["the speed-ups of the daemons and the simulator do not agree"]
+    title = describe(experiments[options.swarm], real["parameters"])
     return Report(title, COLUMNS, [*alone, real, simulated], failures=failures)
+
+
+def describe(experiment: Experiment, parameters: int) -> str:
+    """Return the size of the model, and the speeds and uplinks of the peers."""
+    links = experiment.load_links().peers
+    kinds = Counter(f"steps of {each.step_s:g} s and {each.up_mbit:.2f} Mbit/s" for each in links)
+    return f"{parameters:,} parameters; " + ", ".join(f"{count} × {kind}" for kind, count in kinds.items())
 
 
 def speedup(loss: float, baselines: list[float]) -> float:
@@ -107,22 +148,34 @@ def speedup(loss: float, baselines: list[float]) -> float:
     return float(np.exp(np.interp(loss, baselines[::-1], np.log(TIMES[::-1]), left=math.nan, right=math.nan)))
 
 
-def train_daemons(experiment: Experiment, folder: Path) -> dict[str, Any]:
+def train_daemons(experiment: Experiment, folder: Path, auxiliary_share: float = 0.0) -> dict[str, Any]:
     """Run an experiment with real daemons, and return its row. The loss is that of the worst peer.
 
-    A daemon that trains alone has no network delays to experience, so its steps are counted instead of padded.
+    A daemon that trains alone has no network delays to experience, so its steps are counted instead of padded. An
+    auxiliary peer takes the place of the bootstrap node, and is killed after the fraction `auxiliary_share` of the run.
     """
     log(f"{experiment.label}: daemons")
     links = experiment.load_links().peers
     run = replace(experiment.run, model="qwen3", peers=experiment.peers)
     with EmulatedSwarm(run, folder, [emulated_line(link) for link in links]) as swarm:
-        swarm.start_bootstrap()
+        if auxiliary_share:
+            organizer = Home(folder / "peer-1")
+            run = create_run(run, organizer.path)
+            swarm.run_file.write_text(run.to_toml(), encoding="utf-8")
+            appointment = appoint_auxiliary(run, organizer, swarm.network.address(BOOTSTRAP), DHT_PORT)
+            max_mbit = AUXILIARY_RATIO * SwarmConfig.share * sum(each.up_mbit for each in links)
+            server = swarm.start_auxiliary(appointment, f"--max-upload={max_mbit:.3f}Mbit")
+        else:
+            server = swarm.start_bootstrap()
         for host, link in enumerate(links, 1):
             home = Home(folder / f"peer-{host}")
-            home.path.mkdir(mode=0o700)
+            home.path.mkdir(mode=0o700, exist_ok=True)
             save_ports(home.path, 0, DHT_PORT)
             program = (sys.executable, __file__, "padded", str(link.step_s if len(links) > 1 else 0.0))
             swarm.start_peer(host, swarm.join_command(host, home, program))
+        if 0 < auxiliary_share < 1:
+            swarm.wait_for_rounds(round(auxiliary_share * run.rounds), TIMEOUT_S)
+            server.kill()
         swarm.wait(lambda: all(peer.events_of("stop") for peer in swarm.peers), TIMEOUT_S)
     parameters = swarm.peers[0].events_of("start")[0]["parameters"]
     return {

@@ -11,7 +11,7 @@ import click
 
 from peer.daemon.config import MODEL, Config
 from peer.identity import Identity
-from peer.net.addresses import is_loopback, parse_multiaddr
+from peer.net.addresses import BOOTSTRAP_PORT, is_loopback, parse_multiaddr
 from peer.net.join_link import JoinLink
 from peer.storage.home import HOME, RENEW_S, Home
 from peer.system.signals import run_until_signal
@@ -19,7 +19,6 @@ from peer.system.signals import run_until_signal
 from .help import ADDRESSES, Command, examples, link_argument, option, settings
 
 BOOTSTRAP_HOME = HOME / "bootstrap"
-BOOTSTRAP_PORT = 7700
 
 
 @click.command(name="bootstrap", cls=Command, epilog=examples("peer bootstrap --announce peer.example.org:7700"))

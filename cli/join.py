@@ -183,12 +183,15 @@ def _loss(loss: float | None) -> str:
 
 
 def _round(record: EventRecord) -> str:
+    counts = f"{counted(record['peers'], 'peer')}, {counted(record['exchanges'], 'exchange')}"
+    traffic = f"{counts}, {size(record['bytes_sent'])} sent"
+    if not record["steps"]:  # an auxiliary peer
+        loss = "" if record["others_loss"] is None else f"the members' loss {record['others_loss']:.3f}, "
+        return f"round {record['round']}: {loss}{traffic}"
     loss = _loss(record["loss"])
     rate = record["tokens"] / record["seconds"] if record["seconds"] else 0.0
     return (
-        f"round {record['round']}: loss {loss}, {counted(record['steps'], 'step')} at {rate:,.0f} tokens/s, "
-        f"{counted(record['peers'], 'peer')}, {counted(record['exchanges'], 'exchange')}, "
-        f"{size(record['bytes_sent'])} sent"
+        f"round {record['round']}: loss {loss}, {counted(record['steps'], 'step')} at {rate:,.0f} tokens/s, {traffic}"
     )
 
 

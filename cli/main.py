@@ -43,6 +43,7 @@ COMMANDS = (
     "service",
     *MODEL_COMMANDS,
     "bootstrap",
+    "auxiliary",
     "run",
     "swarm",
     "simulate",

@@ -21,6 +21,7 @@ from peer.errors import ConfigError
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.member_list import require_compatible
 from peer.monitoring.status import known_bootstraps, read_status
+from peer.net.addresses import BOOTSTRAP_PORT, MAX_PORT, parse_announce
 from peer.net.base import Network
 from peer.net.join_link import JoinLink
 from peer.storage.home import Home
@@ -198,7 +199,7 @@ def invite(names: tuple[str, ...], file: TextIO | None, start_over: bool, **flag
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
         access, issued = invitations.invite(old.access, run, home, names)
-        addresses = _choose_addresses(home, Config.load(flags).bootstrap, connected)
+        addresses = _choose_addresses(home, [*access.auxiliary_addresses, *Config.load(flags).bootstrap], connected)
         links.update({name: link.via(addresses) for name, link in issued.items()})
         if not access.is_invitation_only:
             click.echo(f"The shared link also works. To void it: peer run amend --invitation-only{home.option}")
@@ -225,6 +226,36 @@ def _choose_addresses(home: Home, configured: Sequence[str], connected: Sequence
             "or repeat this command when other peers are connected."
         )
     return [*configured[:1], *own, *configured[1:], *others]
+
+
+@command.command(name="appoint", cls=Command, epilog=examples("peer run appoint server.example.org"))
+@click.argument("address", metavar="HOST[:PORT]")
+@_start_over
+@_options
+def appoint(address: str, start_over: bool, **flags: Any) -> None:
+    """Appoint an auxiliary peer, and print the command to run on its server.
+
+    An auxiliary peer averages with all members over a fast connection, which speeds up a run whose members have slow
+    uplinks. It also becomes the run's bootstrap node and relay. HOST is the server's public name or IP address. The
+    server must accept connections on PORT (default: 7700) and the port after it. To dismiss it, use `peer run revoke`.
+    """
+    host, port = parse_announce(address)
+    if port == MAX_PORT:
+        raise ConfigError(f"port {port} is too high because the next port is also used; choose a lower port")
+    from peer.membership import invitations
+
+    lines: list[str] = []
+
+    def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
+        access, name, link = invitations.appoint(old.access, run, home, host, port or BOOTSTRAP_PORT)
+        click.echo(f"Its name is '{name}'. Links that you share from now on lead to it.")
+        lines.append(f"peer auxiliary {link}")
+        return replace(old, access=access)
+
+    with redirect_stdout(sys.stderr):
+        _publish(flags, revise, start_over, "Auxiliary peer appointed")
+        click.echo(f"On {host}, run this command, and keep its link private:")
+    click.echo(lines[0])
 
 
 @command.command(name="revoke", cls=Command)

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
-from statistics import median
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 import torch
@@ -14,10 +12,9 @@ from torch import Tensor, nn
 
 from peer.core.state import Tensors, all_finite, copy_tensors, hash_model, state_of
 from peer.errors import ConfigError
-from peer.monitoring.events import Round
 from peer.replica.frozen import sample_signs
 from peer.replica.model_checks import FrozenGuard, LoadGuard, check_supported, check_unchanged, make_contiguous
-from peer.replica.replica import Offload, Replica, RoundStats
+from peer.replica.replica import Offload, Replica
 from peer.replica.validator import EvalFn, Validator, in_eval_mode
 from peer.storage import checkpoint
 from peer.swarm.swarm import Swarm
@@ -228,7 +225,7 @@ class Optimizer(torch.optim.Optimizer):
         if not (replica.may_step and replica.clock.round_is_over and replica.check_finite()):
             return
         stats = replica.end_round()
-        self._log_round(stats)
+        self._node.log_round(stats)
         is_save_due = checkpoints.is_due
         is_measured = False
         if (validator.is_due or (is_save_due and checkpoints.has_skipped_best)) and not replica.clock.has_run_ended:
@@ -458,39 +455,6 @@ class Optimizer(torch.optim.Optimizer):
                 logger.warning("this peer has left the swarm, so step() has no effect; stop once `finished` is True")
             self._has_warned = True
         return result
-
-    def _log_round(self, stats: RoundStats) -> None:
-        replica = self._replica
-        averager = self._components.averager
-        members = self._node.members
-        info = self._swarm.info
-        losses = [member.claims.loss for member in members.live if member.claims.loss is not None]
-        event = Round(
-            round=replica.clock.round,
-            rounds=replica.clock.expected_rounds,
-            peers=members.count,
-            others_loss=median(losses) if losses else None,
-            stall_s=averager.take_stall_s(),
-            gain=replica.outer.gain,
-            lr_scale=replica.outer.swarm_lr_scale,
-            max_step_scale=replica.outer.max_step_scale,
-            target_divergence=replica.outer.target_divergence,
-            sweep_s=replica.sweep_s if members.count and replica.sweep_s < math.inf else None,
-            sent_bits_per_s=8 * averager.take_sent_bytes() / max(stats.seconds, 1e-6),
-            allowance_bits_per_s=averager.pacer.allowance,
-            work_share=replica.work_share,
-            swarm_tokens=replica.state.tokens,
-            epoch=info.epoch(replica.state.tokens),
-            micro_batch=info.micro_batch,
-            data_wait_s=info.data_wait_s,
-            bad_rows=info.bad_rows,
-            relayed_bytes=members.network.relayed_bytes,
-            **(asdict(forecast) if (forecast := replica.forecast) else {}),
-            **asdict(stats),
-            **asdict(averager.counts),
-        )
-        self._node.events.write(event)
-        info.data_wait_s = 0.0
 
     def _collect_extra_state(self) -> dict[str, Any]:
         """Return what a checkpoint needs besides the replica's own state, without copying tensors."""

@@ -29,6 +29,7 @@ LAYERS = [
     "sampler",  # the library begins here
     "scheduler",
     "optimizer",
+    "auxiliary",
     "swarm",  # wiring and life cycle
     "statesync",  # what a joining peer downloads
     "averaging",  # pairwise gossip averaging
@@ -59,6 +60,7 @@ PURE_MODULES = [
     "peer.averaging.partner_median",
     "peer.averaging.partners",
     "peer.averaging.protocol",
+    "peer.averaging.reports",
     "peer.averaging.slices",
     "peer.core",
     "peer.lm.agreement",

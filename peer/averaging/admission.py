@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Sequence
+from collections import Counter, deque
+from collections.abc import Collection, Sequence
+from functools import partial
+from statistics import median_low
 
-from peer.averaging.negotiation import choose_slices
+from cachetools import FIFOCache
+
+from peer.averaging.negotiation import check_offer, choose_slices
 from peer.averaging.open_exchanges import BUSY, OpenExchanges
 from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.pacing import Pacer
 from peer.averaging.partners import LONGEST_REST_S
+from peer.averaging.reports import Report, find_suspects, median_report
+from peer.core.liveness import is_fresh
+from peer.core.summary import StateSummary
+from peer.core.token_count import partner_pull
 from peer.errors import Refusal
 from peer.membership.member_list import MemberList
+from peer.replica.auxiliary import AuxiliaryReplica
 from peer.replica.replica import Replica
 from peer.wire.peer_pb2 import Offer
 
@@ -24,7 +33,14 @@ RECENT_OFFERS = 16
 FASTER_RATIO = 1.5
 """Ratio of an initiator's allowance to the rate that this peer can use, above which the initiator has to take turns."""
 
+MAX_REPORTS, RECENT_REPORTS = 512, 33
+"""Number of members whose accusations an auxiliary peer keeps, and the number whose progress it follows."""
+
+MAX_SERVED_RATIO, RECENT_EXCHANGES = 3.0, 512
+"""Among this many exchanges, an auxiliary peer gives a member at most this multiple of the median member's slices."""
+
 NO_BUDGET = Refusal("budget", "no bandwidth to spare; retry later")
+SUSPECTED = Refusal("suspected", "this peer and several members find each other's deltas harmful; try another peer")
 
 
 class Admission:
@@ -40,10 +56,14 @@ class Admission:
         self._pacer = pacer
         self._initiators: deque[str] = deque(maxlen=RECENT_OFFERS)
 
-    def record_offer(self, partner: str) -> None:
+    def record_offer(self, partner: str, offer: Offer) -> None:
         """Record that an offer has arrived, whether or not it is valid."""
         self._stats.trust.record_offer(partner)
         self._initiators.append(partner)
+
+    def observe(self) -> Collection[str]:
+        """Evaluate the recent offers, and return the ids of the members that are declined as harmful."""
+        return ()
 
     def choose_slices(self, partner: str, offer: Offer) -> Sequence[int] | Refusal:
         """Return the slices to accept, or the reason for declining all of them."""
@@ -57,6 +77,10 @@ class Admission:
         quota = exchanges.slice_quota(partner, exchanges.accepted)
         slices = choose_slices(offer.slices, free, min(count, quota))
         return slices if slices and not exchanges.is_busy else BUSY
+
+    def choose_one_bit(self, offer: Offer) -> bool:
+        """Return whether to send more bits, so that the initiator can reply with one bit per weight."""
+        return False
 
     def retry_after_s(self, partner: str, offer: Offer, refusal: Refusal | None) -> float:
         """Return how long an initiator should wait after its offer has been declined, or accepted and opened."""
@@ -84,7 +108,81 @@ class Admission:
 
         Its turn comes later the less it contributes.
         """
-        ratio = self._replica.run.exchange.cap_weight(offer.summary.work_weight) / self._replica.work_weight
+        ratio = self._replica.cap_weight(offer.summary.work_weight) / self._replica.work_weight
         weight = min(1.0, self._stats.relative_weight(partner, ratio))
         turns = min(MAX_TURNS, len(self._members.live) // 2, self._stats.counts.exchanges)
         return round(weight * self._stats.scores.exchanges_since(partner)) < turns
+
+
+class AuxiliaryAdmission(Admission):
+    """Answers the offers to an auxiliary peer, which serves all members at once as far as its capacity goes."""
+
+    _replica: AuxiliaryReplica
+
+    def __init__(
+        self, members: MemberList, replica: Replica, stats: ExchangeStats, exchanges: OpenExchanges, pacer: Pacer
+    ) -> None:
+        super().__init__(members, replica, stats, exchanges, pacer)
+        self._reports = FIFOCache[str, tuple[int, Report]](MAX_REPORTS)  # with the revision of this peer's state
+        self._suspects: set[str] = set()
+        self._served: deque[tuple[str, int]] = deque(maxlen=RECENT_EXCHANGES)  # partners and their numbers of slices
+
+    def record_offer(self, partner: str, offer: Offer) -> None:
+        """Record an offer, and its report if it comes from a member that holds this peer's model."""
+        super().record_offer(partner, offer)
+        replica = self._replica
+        if check_offer(offer, replica.run.run_id, replica.summary, replica.limits.max_lag, self._pacer.slices) is None:
+            summary = StateSummary.from_wire(offer.summary)
+            if self._members.is_possible(summary):
+                self._reports[partner] = replica.status.revision, Report.of(offer, summary)
+
+    def observe(self) -> Collection[str]:
+        """Pass the median report on to the replica, and return the ids of the members that are declined as harmful."""
+        members = self._members
+        replica = self._replica
+        online = {each.peer_id for each in members.trainers if is_fresh(each, members.now())}
+        reports = {name: each for name, each in self._reports.items() if name in online}
+        self._suspects = find_suspects({name: report.accused for name, (_, report) in reports.items()}, members.count)
+        revision = replica.status.revision
+        recent = [each for name, each in reports.items() if each[0] == revision and name not in self._suspects]
+        if recent:
+            median = median_report([report for _, report in recent[-RECENT_REPORTS:]])
+            replica.queue.send("report", partial(self._follow, median, revision))
+        return self._suspects
+
+    def choose_slices(self, partner: str, offer: Offer) -> Sequence[int] | Refusal:
+        """Return the slices to accept, or the reason for declining all of them."""
+        exchanges = self._exchanges
+        if partner in self._suspects:
+            return SUSPECTED
+        if not (count := min(offer.max_slices, self._pacer.slices_to_accept(False))) or self._is_greedy(partner):
+            return NO_BUDGET
+        if exchanges.is_busy or exchanges.jobs >= self._replica.max_jobs:
+            return BUSY
+        pull = partner_pull(self._replica.work_weight, self._replica.cap_weight(offer.summary.work_weight))
+        # Each slice of this peer is exchanged far more often than the partner's, so the partner's order decides.
+        shareable = exchanges.shareable_slices(pull)
+        slices = [index for index in offer.slices if index in shareable]
+        if slices := slices[: min(count, exchanges.slice_quota(partner, exchanges.accepted))]:
+            self._served.append((partner, len(slices)))
+        return slices or BUSY
+
+    def choose_one_bit(self, offer: Offer) -> bool:
+        """Return whether to send more bits, which pays only while this peer has upload to spare."""
+        return offer.one_bit and self._pacer.has_surplus
+
+    def retry_after_s(self, partner: str, offer: Offer, refusal: Refusal | None) -> float:
+        """Return how long an initiator should wait after its offer has been declined."""
+        return min(self._pacer.refill_s(False), LONGEST_REST_S) if refusal is NO_BUDGET else 0.0
+
+    def _follow(self, report: Report, revision: int) -> None:
+        if self._replica.revision == revision:  # The report concerns a state that has not been replaced since.
+            self._replica.follow_progress(report.round, report.tokens, report.is_done)
+            self._replica.follow_momentum(report.gain, report.lag_s)
+
+    def _is_greedy(self, partner: str) -> bool:
+        """Return whether a partner has had far more than its share, which would give it too much influence."""
+        served = Counter[str]()
+        for name, slices in self._served:
+            served[name] += slices
+        return len(served) > 2 and served[partner] > MAX_SERVED_RATIO * median_low(served.values()) + self._pacer.slices

@@ -15,13 +15,14 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 from cachetools import FIFOCache
 
-from peer.averaging.admission import Admission
+from peer.averaging.admission import Admission, AuxiliaryAdmission
+from peer.averaging.codec import ONE_BIT_RATIO
 from peer.averaging.delta import SlicedModel
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.divergence import estimate_divergence
@@ -35,6 +36,7 @@ from peer.averaging.negotiation import (
     check_offer,
     should_swap,
 )
+from peer.averaging.neighbors import DEGREE
 from peer.averaging.observer import OBSERVE_S, SwarmObserver
 from peer.averaging.open_exchanges import BUSY, OpenExchanges
 from peer.averaging.outcomes import ANSWER_S, PASSING, Counts, ExchangeStats, outcome_message, query_outcome
@@ -59,7 +61,7 @@ from peer.system.tasks import Notifier, background, task_group
 from peer.units import rate
 from peer.wire.peer_pb2 import Abort, Answer, Inquiry, Message, Offer
 
-MAX_OUTCOMES = 256
+MAX_OUTCOMES = 2048
 """Number of recent exchanges for which a responder remembers whether it applied the delta."""
 
 MIN_EXCHANGE_S = 0.1
@@ -115,7 +117,12 @@ class Averager:
         self._replica = replica
         self._model = SlicedModel(shapes_of(replica.state.weights), replica.run.exchange.codec)
         self.view = WeightsView(replica.state, replica.lock)
-        self.pacer = Pacer(budget, self._model.slice_bytes, runtime.monotonic(), self._model.count)
+        self.pacer = Pacer(
+            replace(budget, is_server=replica.is_auxiliary),
+            self._model.slice_bytes,
+            runtime.monotonic(),
+            self._model.count,
+        )
         self._stats = ExchangeStats(events)
         self._errors = ErrorAlarm(events)
         self._outcomes = FIFOCache[bytes, bool](MAX_OUTCOMES)
@@ -123,7 +130,8 @@ class Averager:
         self._random = random.Random(members.peer_id)
         self._open = OpenExchanges(members, replica, self.trust, self._deltas, self._model.count, self._random)
         self.matchmaker = Matchmaker(members, replica, self._stats, self._open, self._random)
-        self._admission = Admission(members, replica, self._stats, self._open, self.pacer)
+        admission = AuxiliaryAdmission if replica.is_auxiliary else Admission
+        self._admission = admission(members, replica, self._stats, self._open, self.pacer)
         self._observer = SwarmObserver(members, replica, self._stats, self.pacer, block_advice)
         self._changed = Notifier()  # An exchange has ended, or its delta has been applied.
         self._leaving = False
@@ -141,7 +149,7 @@ class Averager:
         """
         self._leaving = False
         self._has_left = False
-        async with background(self._observer.run(self._deltas.update_trust)), task_group() as offers:
+        async with background(self._observer.run(self._find_suspects)), task_group() as offers:
             try:
                 while self._deltas.fault is None:
                     if isinstance(partner := self._next_partner(), Member):
@@ -160,14 +168,19 @@ class Averager:
             The partner, a refusal if no partner is available, or None if no exchange is due.
         """
         self._advance()
-        if self._leaving or self._replica.status.is_final or not self._run.exchange.per_round:
+        if self._leaving or not self._makes_offers:
             return None
         if not self.pacer.slices_to_offer() or self._open.is_busy or not self._open.free_slices():
             return None
-        partner = self.matchmaker.choose()
+        partner = self.matchmaker.choose(self.pacer)
         if isinstance(partner, Refusal) and not self._open:
             self._stats.no_partner(partner)
         return partner
+
+    @property
+    def _makes_offers(self) -> bool:
+        """Whether this peer initiates exchanges. An auxiliary peer only answers, since every member can dial it."""
+        return bool(self._run.exchange.per_round) and not (self._replica.status.is_final or self._replica.is_auxiliary)
 
     @property
     def _wait_s(self) -> float:
@@ -181,6 +194,10 @@ class Averager:
         self._deltas.update_trust()
         self._open.evict_stalled()
         self.pacer.advance(runtime.monotonic(), self.interval_s)
+
+    def _find_suspects(self) -> Collection[str]:
+        self._deltas.update_trust()
+        return self._admission.observe()
 
     async def _end_open_exchanges(self) -> None:
         self._leaving = True
@@ -273,7 +290,7 @@ class Averager:
             # Without steps in between, exchanges are so regular that each partner might always get the same half.
             count = self._random.randint(math.ceil(count / 2), count)
         exchange.slices = free[: 2 * count]  # Let the responder choose from twice as many slices as needed.
-        return Offer(
+        offer = Offer(
             protocol=PROTOCOL,
             run_id=self._run.run_id,
             exchange_id=exchange.exchange_id,
@@ -283,6 +300,12 @@ class Averager:
             allowance_bits_per_s=self.pacer.allowance,
             summary=replace(self._replica.summary, fingerprint=None).to_wire(),
         )
+        if self._members.is_auxiliary(exchange.partner):
+            offer.one_bit = self.pacer.download_allowance >= ONE_BIT_RATIO * self.pacer.allowance
+            offer.gain = self._replica.outer.gain
+            offer.lag_s = self._replica.outer.lag_steps * self._replica.status.step_s
+            offer.accused.extend([each for each in self.trust.accused if not self._members.is_auxiliary(each)][:DEGREE])
+        return offer
 
     def _read_answer(self, exchange: Exchange, offer: Offer, answer: Answer) -> None:
         """Start the protocol if the offer was accepted, or record why it was declined."""
@@ -329,7 +352,7 @@ class Averager:
     def _answer(self, partner: str, offer: Offer) -> tuple[Answer, Exchange | None]:
         """Return the answer to an offer, together with the new exchange if the offer is accepted."""
         self._advance()
-        self._admission.record_offer(partner)
+        self._admission.record_offer(partner, offer)
         own = self._replica.summary
         slices = self._check(partner, offer, own) or self._admission.choose_slices(partner, offer)
         if isinstance(slices, Refusal):
@@ -349,6 +372,7 @@ class Averager:
             slices=slices,
             swapped=should_swap(offer, self.pacer.allowance),
         )
+        answer.one_bit = answer.swapped and self._admission.choose_one_bit(offer)
         self._begin(exchange, answer, own.work_weight, other.work_weight)
         self._open.add(exchange)
         answer.retry_after_ms = int(1000 * self._admission.retry_after_s(partner, offer, None))
@@ -372,10 +396,12 @@ class Averager:
 
     def _begin(self, exchange: Exchange, answer: Answer, own_weight: float, claimed_weight: float) -> None:
         """Start the protocol of an accepted exchange."""
-        exchange.pull = partner_pull(own_weight, self._run.exchange.cap_weight(claimed_weight))
+        is_auxiliary = self._members.is_auxiliary(exchange.partner)  # Its weight is not a claim about its speed.
+        weight = claimed_weight if is_auxiliary else self._replica.cap_weight(claimed_weight)
+        exchange.pull = partner_pull(own_weight, weight)
         exchange.slices = slices = list(answer.slices)
         exchange.revision = self._replica.status.revision
-        layout = self._model.layout(slices)
+        layout = self._model.layout(slices, answer.one_bit)
         exchange.size = layout.sizes.total()
         exchange.sweeps = layout.sizes.total() / sum(self._model.sizes.values())
         is_initiator = exchange.role == "initiator"
@@ -399,6 +425,8 @@ class Averager:
         await exchange.driver.run()
         if protocol.refusal is not None and protocol.refusal.reason == "non-finite":
             await self._measure_norm(exchange, recompute=True)  # Determine which side is at fault.
+        if self._replica.is_auxiliary and exchange.applied:  # The training thread would use only one core.
+            await asyncio.to_thread(exchange.delta.decode_in_advance)
 
     async def _measure_norm(self, exchange: Exchange, recompute: bool = False) -> None:
         try:
@@ -419,6 +447,8 @@ class Averager:
         self._reserve(exchange, exchange.bytes[0])
         if exchange.protocol is not None:
             self.pacer.bandwidth.add(exchange.partner, *exchange.protocol.upload)
+            if self._members.is_auxiliary(exchange.partner):
+                self.pacer.download.add(exchange.partner, *exchange.protocol.download)
         if exchange.driver is not None:
             # A failed exchange also counts, since the partner may have timed out because this peer computes slowly.
             self._cpu_s = max(exchange.driver.cpu_s, 0.0 if exchange.applied else self._cpu_s)

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Protocol
 
@@ -39,12 +40,11 @@ class Codec(Protocol):
 
     `seed` is known to both peers and differs between exchanges. Each method that reads a leg may assume that the leg
     has the size given by `leg_bytes`, and raises `ProtocolError` if the leg contains an invalid value.
-
-    Attributes:
-        captured: Typical fraction of the squared distance ‖a − b‖² that a delta removes.
     """
 
-    captured: float
+    @property
+    def captured(self) -> float:
+        """Typical fraction of the squared distance ‖a − b‖² that a delta removes."""
 
     def leg_bytes(self, shape: Shape) -> tuple[int, int, int]:
         """Return the exact size of each leg in bytes."""
@@ -99,12 +99,6 @@ SKETCH_SIZE = 16
 """Number of values per piece from which the standard deviation σ of the difference is estimated."""
 
 SKETCH_MAX = 2**15 - 1
-ENCODE_BITS = 3
-REPLY_BITS = 2
-MODULUS = 2**ENCODE_BITS
-
-STEP = 0.95
-"""Grid step in units of σ. Differences of up to 3.8 σ are decoded without wrapping around."""
 
 ROUNDING_VARIANCE = 1 / 12
 """Variance of the rounding error, in squared grid steps."""
@@ -120,8 +114,9 @@ THRESHOLD = 0.9816
 """Ratio of the levels and decision threshold of the optimal 2-bit quantizer for a unit normal (Max, 1960)."""
 
 
+@dataclass(frozen=True)
 class ModuloCodec:
-    """Computes the difference with 3 bits per element in one direction and 2 bits in the other.
+    """Computes the difference with a few bits per element, by default 3 in one direction and 2 in the other.
 
     Two peers' weights are much closer to each other than to zero, so the high bits of a are already known to the
     partner. The encoder therefore sends only the low bits, as in Moniqua (Lu and De Sa, arXiv:2002.11787):
@@ -134,16 +129,25 @@ class ModuloCodec:
 
     The delta is the projection of the posterior mean onto the transmitted direction, so it never increases the expected
     distance. The codec has no state, and works at any distance because σ is measured in each exchange.
+
+    Attributes:
+        encode_bits: Bits per element of leg 2, at most 4.
+        reply_bits: Bits per element of leg 3, either 1 or 2.
+        step: Grid step in units of σ. Differences of up to 2^(encode_bits − 1) steps are decoded without wrapping.
+        captured: See `Codec`.
     """
 
-    captured = 0.79
+    encode_bits: int = 3
+    reply_bits: int = 2
+    step: float = 0.95
+    captured: float = 0.79
 
     def leg_bytes(self, shape: Shape) -> tuple[int, int, int]:
         """Return the exact size of each leg in bytes. Each leg starts with one float32 per piece."""
         pieces, size = shape
         groups = math.ceil(pieces * size / 8)
         sketch_bytes = 2 * pieces * min(size, SKETCH_SIZE)
-        return 4 * pieces + sketch_bytes, 4 * pieces + ENCODE_BITS * groups, 4 * pieces + REPLY_BITS * groups
+        return 4 * pieces + sketch_bytes, 4 * pieces + self.encode_bits * groups, 4 * pieces + self.reply_bits * groups
 
     @torch.inference_mode()
     def sketch(self, b: Tensor, seed: bytes) -> bytes:
@@ -163,22 +167,25 @@ class ModuloCodec:
         # Rounding both samples to the same grid makes the difference exactly zero if the weights are equal.
         scales = scales.astype(np.float64).clip(min=np.finfo(np.float32).tiny)
         difference = (np.rint(_sample(rotated, seed) / scales) - theirs) * scales
-        steps = STEP * np.sqrt(np.square(difference).mean(1, keepdims=True))
+        steps = self.step * np.sqrt(np.square(difference).mean(1, keepdims=True))
         header = _write_floats(steps)
-        residues = (rotated / _to_device(_read_floats(header), a.device)[:, None]).round_().remainder_(MODULUS)
-        return header + _pack(residues.nan_to_num_(0.0), ENCODE_BITS)
+        residues = (
+            (rotated / _to_device(_read_floats(header), a.device)[:, None]).round_().remainder_(2**self.encode_bits)
+        )
+        return header + _pack(residues.nan_to_num_(0.0), self.encode_bits)
 
     @torch.inference_mode()
     def reply(self, b: Tensor, encoded: Buffer, seed: bytes) -> bytes:
-        """Return the norm of each piece's delta, followed by the 2-bit codes of its direction."""
+        """Return the norm of each piece's delta, followed by the codes of its direction."""
         header, payload = _split_header(encoded, len(b))
         steps = _to_device(header, b.device)
-        residues = _unpack(payload, ENCODE_BITS, (b.shape[0], b.shape[1]), b.device)
-        estimate = _posterior_mean(residues - _rotate(b, seed) / steps)  # (pieces, size), in grid steps
-        rms = estimate.square().mean(1, keepdim=True).sqrt()
-        codes = 2 * (estimate > 0).int() + (estimate.abs() > THRESHOLD * rms).int()
-        norms = (estimate * _direction(codes)).sum(1, keepdim=True) * steps
-        return _write_floats(norms) + _pack(codes, REPLY_BITS)
+        residues = _unpack(payload, self.encode_bits, (b.shape[0], b.shape[1]), b.device)
+        estimate = _posterior_mean(residues - _rotate(b, seed) / steps, 2**self.encode_bits)  # in grid steps
+        codes = (estimate > 0).int()
+        if self.reply_bits == 2:
+            codes = 2 * codes + (estimate.abs() > THRESHOLD * estimate.square().mean(1, keepdim=True).sqrt()).int()
+        norms = (estimate * _direction(codes, self.reply_bits)).sum(1, keepdim=True) * steps
+        return _write_floats(norms) + _pack(codes, self.reply_bits)
 
     def norms(self, reply: Buffer, shape: Shape) -> list[float]:
         """Return the L2 norm of each row of the delta. A partner cannot understate it, because `decode` uses it."""
@@ -187,34 +194,45 @@ class ModuloCodec:
     def decode(self, reply: Buffer, shape: Shape, seed: bytes, device: torch.device) -> Tensor:
         """Return the delta as a float32 tensor of the given shape."""
         norms, payload = _split_header(reply, shape[0])
-        rotated = _direction(_unpack(payload, REPLY_BITS, shape, device)) * _to_device(norms, device)
+        rotated = _direction(_unpack(payload, self.reply_bits, shape, device), self.reply_bits) * _to_device(
+            norms, device
+        )
         return _hartley(rotated).mul_(_signs(shape[1], seed, device))
 
 
 CODECS: dict[str, Codec] = {"modulo": ModuloCodec(), "none": Float32Codec()}
 """The values of `ExchangeConfig.codec`."""
 
+ONE_BIT_CODECS = {**CODECS, "modulo": ModuloCodec(encode_bits=4, reply_bits=1, step=0.6, captured=0.6)}
+"""Their variants for an encoder that has upload to spare, which give its partner more mixing per uploaded bit."""
 
-def _posterior_mean(offsets: Tensor) -> Tensor:
-    """Estimate a normal difference from its rounded value, which is known only modulo `MODULUS`.
+ONE_BIT_RATIO = 4
+"""Ratio of the partner's download to its upload with `ONE_BIT_CODECS`."""
+
+
+def _posterior_mean(offsets: Tensor, modulus: int) -> Tensor:
+    """Estimate a normal difference from its rounded value, which is known only modulo `modulus`.
 
     The variance of each row is measured rather than assumed, using E[cos(ω x)] = exp(−ω² σ² / 2). A row is set to zero
     if its grid was too fine, or if its step is 0.
 
     Args:
         offsets: Tensor of shape (pieces, size), in grid steps.
+        modulus: Number of grid steps after which the offsets wrap around.
     """
-    omega = 2 * math.pi / MODULUS
-    nearest = (offsets + MODULUS / 2).remainder_(MODULUS).sub_(MODULUS / 2)
+    omega = 2 * math.pi / modulus
+    nearest = (offsets + modulus / 2).remainder_(modulus).sub_(modulus / 2)
     coherence = (omega * nearest).cos_().mean(1, keepdim=True)
     variance = (-2 / omega**2 * coherence.log()).clamp(min=ROUNDING_VARIANCE)
-    has_wrapped = (nearest.abs() - MODULUS / 2).mul_(MODULUS / variance).sigmoid_()  # a probability
-    unwrapped = nearest - MODULUS * nearest.sign() * has_wrapped
+    has_wrapped = (nearest.abs() - modulus / 2).mul_(modulus / variance).sigmoid_()  # a probability
+    unwrapped = nearest - modulus * nearest.sign() * has_wrapped
     return torch.where(coherence > MIN_COHERENCE, (1 - ROUNDING_VARIANCE / variance) * unwrapped, 0.0)
 
 
-def _direction(codes: Tensor) -> Tensor:
-    """Map each row of 2-bit codes to a unit vector. The high bit is the sign, and the low bit selects the level."""
+def _direction(codes: Tensor, bits: int) -> Tensor:
+    """Map each row of codes to a unit vector. The high bit is the sign, and a second bit selects the level."""
+    if bits == 1:
+        return (codes - 0.5).mul_(2 / math.sqrt(codes.shape[1]))
     levels = ((codes & 2) - 1) * (1 + (OUTER_LEVEL - 1) * (codes & 1).float())
     return levels.div_(levels.square().sum(1, keepdim=True).sqrt())
 

@@ -15,7 +15,7 @@ from functools import cached_property
 import torch
 from torch import Tensor
 
-from peer.averaging.codec import CODECS, Buffer, Codec, Shape
+from peer.averaging.codec import CODECS, ONE_BIT_CODECS, Buffer, Codec, Shape
 from peer.averaging.slices import Piece, partition
 from peer.core.scratch import Scratch
 from peer.core.state import Tensors, is_out_of_memory, is_statistic
@@ -96,15 +96,15 @@ class SlicedModel:
         self.sizes = {name: math.prod(shape) for name, shape in shapes.items()}
         self.slice_bytes = sum(self.layout(range(self.count)).leg_bytes) / 2 / self.count
 
-    def layout(self, slices: Sequence[int]) -> ExchangeLayout:
-        """Return the layout of an exchange of the given slices."""
+    def layout(self, slices: Sequence[int], is_one_bit: bool = False) -> ExchangeLayout:
+        """Return the layout of an exchange of the given slices, optionally with `ONE_BIT_CODECS`."""
         groups: dict[tuple[bool, int], list[Piece]] = defaultdict(list)
         for index in slices:
             for piece in self._slices[index]:
                 groups[is_statistic(piece.name), piece.size].append(piece)
         batches = []
         for (are_statistics, size), pieces in groups.items():
-            codec = CODECS["none" if are_statistics else self._codec]
+            codec = (ONE_BIT_CODECS if is_one_bit else CODECS)["none" if are_statistics else self._codec]
             rows = MAX_BATCH // size
             batches += [Batch(codec, pieces[first : first + rows]) for first in range(0, len(pieces), rows)]
         return ExchangeLayout(batches)
@@ -169,6 +169,7 @@ class Delta:
         self._seed = seed
         self._factors: Mapping[str, float] = {}
         self._sample: DeltaSample | None = None
+        self._decoded: dict[int, Tensor] = {}
         self.norms = dict.fromkeys(layout.sizes, 0.0)
         self.distance = 0.0
         for batch, part in layout.split(3, reply):
@@ -190,6 +191,11 @@ class Delta:
         self._sample = DeltaSample(self.layout, order)
         return self._sample
 
+    def decode_in_advance(self) -> None:
+        """Decode the delta on the CPU, which takes 4 bytes per element, so that `add_` only has to add it."""
+        for number, (batch, part) in enumerate(self.layout.split(3, self._reply)):
+            self._decoded[number] = batch.codec.decode(part, batch.shape, self._seed, torch.device("cpu"))
+
     def add_(self, factor: float, weights: Tensors, scratch: Scratch | None = None) -> None:
         """Add `factor` times the delta in place to the weights, on whose device it is decoded.
 
@@ -199,21 +205,22 @@ class Delta:
         """
         for number, (batch, part) in enumerate(self.layout.split(3, self._reply)):
             try:
-                rows = self._decode(batch, part, weights[batch.pieces[0].name].device)
+                rows = self._decode(number, batch, part, weights[batch.pieces[0].name].device)
                 if self._sample is not None:
                     self._sample.keep(number, batch, rows)
             except (RuntimeError, MemoryError) as error:
                 if scratch is None or not is_out_of_memory(error):
                     raise
-                rows = self._decode(batch, part, torch.device("cpu"))
+                rows = self._decode(number, batch, part, torch.device("cpu"))
                 rows = scratch.like(rows).copy_(rows)
             for piece, row in zip(batch.pieces, rows.unbind(), strict=True):
                 target = piece.view(weights[piece.name])
                 target.add_(row.view_as(target), alpha=factor)
 
     @torch.inference_mode()
-    def _decode(self, batch: Batch, part: Buffer, device: torch.device) -> Tensor:
-        rows = batch.codec.decode(part, batch.shape, self._seed, device)
+    def _decode(self, number: int, batch: Batch, part: Buffer, device: torch.device) -> Tensor:
+        if (rows := self._decoded.pop(number, None)) is None:
+            rows = batch.codec.decode(part, batch.shape, self._seed, device)
         for index, piece in enumerate(batch.pieces):
             if piece.name in self._factors:
                 rows[index].mul_(self._factors[piece.name])

@@ -95,7 +95,7 @@ class DeltaQueue:
             # Final weights no longer change, and the delta of a replaced state would bring back a part of it.
             if replica.status.is_final or replica.revision != exchange.revision:
                 return
-            is_measured = not (replica.run.exchange.non_iid or replica.clock.is_done)
+            is_measured = not (replica.run.exchange.non_iid or replica.clock.is_done or replica.is_auxiliary)
             batches = range(len(delta.layout.batches))
             sample = delta.take_sample(self._random.sample(batches, len(batches))) if is_measured else None
             replica.add_delta(delta, exchange.factor)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 import random
+from collections import deque
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -11,6 +13,7 @@ from peer.averaging.exchange import Exchange
 from peer.averaging.neighbors import Neighbors
 from peer.averaging.open_exchanges import OpenExchanges
 from peer.averaging.outcomes import ExchangeStats
+from peer.averaging.pacing import Pacer
 from peer.averaging.partners import MAX_PREFERENCE, choose_partner
 from peer.core.liveness import is_fresh
 from peer.core.member import Member
@@ -26,9 +29,18 @@ RELAYED_BITS_PER_S = 1e6
 These exchanges also run one at a time, because a relay accepts only two connections per peer.
 """
 
+LIMITED_SHARE, AMPLE_SHARE = 0.8, 0.1
+"""Fraction of its upload that a peer spends on auxiliary peers, if its upload is the limit and if it is not.
+
+The remaining exchanges keep its scores of its neighbors current, and the gossip going in case an auxiliary peer fails.
+"""
+
+RECENT_EXCHANGES = 64
+"""Number of exchanges over which that fraction is measured."""
+
 
 class Matchmaker:
-    """Keeps a peer's neighbors, and picks one of them for each offer.
+    """Keeps a peer's neighbors, and picks one of them or an auxiliary peer for each offer.
 
     Args:
         generator: Breaks ties between partners.
@@ -53,15 +65,47 @@ class Matchmaker:
         self._exchanges = exchanges
         self._random = generator
         self._relay_free_s = -math.inf  # earliest time of the next offer through a relay
+        self._uploads: deque[tuple[bool, int]] = deque(maxlen=RECENT_EXCHANGES)  # whether to an auxiliary peer; bytes
 
-    def choose(self) -> Member | Refusal:
-        """Return the next partner, or the reason why there is none."""
+    def choose(self, pacer: Pacer) -> Member | Refusal:
+        """Return the next partner, or the reason why there is none.
+
+        A peer waits briefly for a busy auxiliary peer, because its tokens buy less from a neighbor.
+        """
         own = self._replica.summary
         round_s = self._replica.status.round_s
         max_lag = self._replica.limits.max_lag + (int(self._members.record_age_s / round_s) if round_s else 0)
         neighbors = self._select_neighbors(own, max_lag)
         self._scores.record_neighbors(neighbors)
-        checked = [(each, check_partner(own, each.summary)) for each in neighbors if self._can_offer_to(each.peer_id)]
+        if not (auxiliaries := self._members.auxiliaries):
+            return self._choose_among(neighbors, own, max_lag)
+        is_trusted = any(self._stats.trust.is_trusted(each.peer_id) for each in auxiliaries)
+        share = LIMITED_SHARE if pacer.is_upload_limited and is_trusted else AMPLE_SHARE
+        is_due = sum((is_auxiliary - share) * size_bytes for is_auxiliary, size_bytes in self._uploads) <= 0
+        if is_due or not neighbors:
+            partner = self._choose_among(auxiliaries, own, max_lag)
+            is_working = any(not self._scores.backoff(each.peer_id).failures for each in auxiliaries)
+            if isinstance(partner, Member) or not neighbors or (is_working and not pacer.has_surplus):
+                return partner
+        partner = self._choose_among(neighbors, own, max_lag)
+        return partner if isinstance(partner, Member) else self._choose_among(auxiliaries, own, max_lag)
+
+    def record_traffic(self, exchange: Exchange) -> None:
+        """Record what an exchange has uploaded, whether or not it has succeeded."""
+        if exchange.protocol is not None:
+            self._uploads.append((self._members.is_auxiliary(exchange.partner), exchange.bytes[0]))
+        if exchange.role == "initiator" and self._scores.is_relayed(exchange.partner):
+            self._relay_free_s = runtime.monotonic() + 8 * exchange.bytes[0] / RELAYED_BITS_PER_S
+
+    def retry_partners(self) -> None:
+        """End the backoff after failures, whose causes may be gone. Bans and requested delays remain."""
+        for member in self._members.live:
+            backoff = self._scores.backoff(member.peer_id)
+            if backoff.failures and not backoff.offenses:
+                self._scores.reset_failures(member.peer_id)
+
+    def _choose_among(self, members: Sequence[Member], own: StateSummary, max_lag: int) -> Member | Refusal:
+        checked = [(each, check_partner(own, each.summary)) for each in members if self._can_offer_to(each.peer_id)]
         refusals = [refusal for _, refusal in checked if refusal is not None]
         if refusals and len(refusals) == len(checked):
             return refusals[0]
@@ -76,18 +120,6 @@ class Matchmaker:
             partial(self._preference, own),
         )
 
-    def record_traffic(self, exchange: Exchange) -> None:
-        """Record what an exchange has uploaded, whether or not it has succeeded."""
-        if exchange.role == "initiator" and self._scores.is_relayed(exchange.partner):
-            self._relay_free_s = runtime.monotonic() + 8 * exchange.bytes[0] / RELAYED_BITS_PER_S
-
-    def retry_partners(self) -> None:
-        """End the backoff after failures, whose causes may be gone. Bans and requested delays remain."""
-        for member in self._members.live:
-            backoff = self._scores.backoff(member.peer_id)
-            if backoff.failures and not backoff.offenses:
-                self._scores.reset_failures(member.peer_id)
-
     def _preference(self, own: StateSummary, member: Member) -> float:
         """Return what an exchange with a member is worth, relative to one with an equal peer.
 
@@ -95,12 +127,12 @@ class Matchmaker:
         """
         mixing = self._replica.sweep_s / member.claims.sweep_s if member.claims.sweep_s else 1.0
         mixing = min(mixing, MAX_PREFERENCE) if mixing < math.inf else 1.0
-        weight = self._replica.run.exchange.cap_weight(member.claims.state.work_weight)
+        weight = self._replica.cap_weight(member.claims.state.work_weight)
         return mixing * self._stats.relative_weight(member.peer_id, weight / own.work_weight)
 
     def _select_neighbors(self, own: StateSummary, max_lag: int) -> list[Member]:
         """Update the neighbors. One that has no current record is presumed to keep up until it refuses an offer."""
-        members = self._members.live
+        members = self._members.trainers
         now_s = self._members.now()
         live = {each.peer_id: each for each in [each for each in members if is_fresh(each, now_s)] or members}
 

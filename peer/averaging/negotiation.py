@@ -83,6 +83,8 @@ def check_answer(offer: Offer, answer: Answer) -> Refusal | None:
         return refusal_from_peer(answer.reason, answer.detail)
     if len(answer.slices) > offer.max_slices or not _is_subset(answer.slices, offer.slices):
         return Refusal("malformed", "the answer is malformed: it lists slices that were not offered")
+    if answer.one_bit and not (offer.one_bit and answer.swapped):
+        return Refusal("malformed", "the answer is malformed: it selects a codec that was not offered")
     return None
 
 

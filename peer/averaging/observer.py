@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from statistics import median_low
 
 from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.pacing import Pacer, SweepTimer
+from peer.core.liveness import is_fresh
 from peer.core.token_count import plausible_speeds
 from peer.membership.member_list import MemberList
 from peer.replica.replica import Replica
@@ -51,31 +52,38 @@ class SwarmObserver:
         self._advice = ". ".join(filter(None, ["" if self._run.exchange.non_iid else NON_IID_ADVICE, block_advice]))
         self.sweeps = SweepTimer(pacer.slices, runtime.monotonic())
 
-    async def run(self, update_trust: Callable[[], None]) -> None:
-        """Observe the swarm until cancelled, and check for problems once per round."""
+    async def run(self, find_suspects: Callable[[], Collection[str]]) -> None:
+        """Observe the swarm until cancelled, and check for problems once per round.
+
+        Args:
+            find_suspects: Function that brings the scores up to date, and returns the ids of the members that are
+                declined as harmful.
+        """
         self.sweeps = SweepTimer(self._pacer.slices, runtime.monotonic())
         checked_round = self._replica.status.round
         while True:
-            update_trust()
-            self._observe_swarm()
+            suspects = find_suspects()
+            self._observe_swarm(suspects)
             if (round := self._replica.status.round) != checked_round:
                 checked_round = round
                 self._check_contribution()
                 self._check_partners()
             await asyncio.sleep(OBSERVE_S)
 
-    def _observe_swarm(self) -> None:
+    def _observe_swarm(self, suspects: Collection[str]) -> None:
         """Send the current estimates to the replica. Distrusted peers count as idle."""
         replica = self._replica
-        live = [each for each in self._members.live if self._members.is_possible(each.summary)]
-        idle = {each.peer_id for each in live if not self._stats.trust.is_trusted(each.peer_id)}
+        members = self._members
+        live = [each for each in members.trainers if members.is_possible(each.summary)]
+        idle = {each.peer_id for each in members.live if not self._stats.trust.is_trusted(each.peer_id)} | {*suspects}
+        auxiliaries = sum(each.peer_id not in idle and is_fresh(each, members.now()) for each in members.auxiliaries)
         sweep_s = self.sweeps.estimate(runtime.monotonic(), self._pacer.sweep_s, replica.status.round_s)
-        replica.queue.send("swarm", partial(replica.observe_swarm, live, self._members.count, idle))
+        replica.queue.send("swarm", partial(replica.observe_swarm, live, members.count, idle, auxiliaries))
         if self._run.exchange.per_round:
             replica.queue.send("mixing", partial(replica.observe_mixing, sweep_s, self._stats.divergence.median))
 
     def _check_partners(self) -> None:
-        live = self._members.live
+        live = self._members.trainers
         outliers: set[str] = set()
         # A peer can overstate its speed in its record, which spends the budget, or in its work weight.
         for own, claims in (
@@ -86,7 +94,7 @@ class SwarmObserver:
             for member, claim, speed in zip(live, claims, counted, strict=True):
                 if own and len(live) > 1 and (claim or 0.0) > REPORTED_EXCESS * speed:
                     outliers.add(member.peer_id)
-        self._stats.report_distrusted({each.peer_id for each in live}, self._advice, outliers)
+        self._stats.report_distrusted({each.peer_id for each in self._members.live}, self._advice, outliers)
 
     def _check_contribution(self) -> None:
         """Raise an alarm if this peer trains too slowly to contribute or uploads too little for the model size."""

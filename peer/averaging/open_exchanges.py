@@ -1,6 +1,7 @@
 """The exchanges that a peer has in progress, and the slices that they hold.
 
-A slice takes part in only one exchange at a time, so concurrent exchanges are independent.
+A slice takes part in only one exchange at a time, so concurrent exchanges are independent. Only an auxiliary peer
+shares a slice among several exchanges, each of which moves it by a small part of the way.
 """
 
 from __future__ import annotations
@@ -24,6 +25,14 @@ MAX_PER_PARTNER = 6
 
 An exchange takes about 20 round trips, most of them in TCP slow start, so a peer with a long delay needs many
 concurrent exchanges to use its allowance. Otherwise, the token bucket keeps their number far below these limits.
+"""
+
+MAX_AUXILIARY_OPEN = 256
+
+MAX_TOTAL_PULL = 2 / 3
+"""Limit on the sum of the pulls of the exchanges that share a slice.
+
+Each of them has read the weights before the others' deltas arrive, so a larger sum would overshoot.
 """
 
 MIN_HOLD_S = 10.0
@@ -63,6 +72,7 @@ class OpenExchanges:
         self._trust = trust
         self._deltas = deltas
         self._slices = slices
+        self._max_open = MAX_AUXILIARY_OPEN if replica.is_auxiliary else MAX_OPEN
         self._random = generator
         self._exchanges: list[Exchange] = []
         self._order = SliceOrder(slices)
@@ -94,7 +104,13 @@ class OpenExchanges:
     @property
     def is_busy(self) -> bool:
         """Whether no further exchange may be opened."""
-        return self.is_suspended or self._replica.status.is_stalled or len(self) >= MAX_OPEN
+        return self.is_suspended or self._replica.status.is_stalled or len(self) >= self._max_open
+
+    @property
+    def jobs(self) -> int:
+        """Number of exchanges that are waiting for this machine's CPU, rather than for the partner."""
+        computing = [each for each in self if each.protocol and (each.protocol.has_work or each.applied)]
+        return len(computing) + len(self._deltas.pending)
 
     def unanswered(self, partner: str) -> list[Exchange]:
         """Return the offers to a partner that are waiting for its answer."""
@@ -109,15 +125,23 @@ class OpenExchanges:
 
     def evict_stalled(self) -> None:
         """If all slots are taken, abort the oldest exchange that no longer holds its slices."""
-        if len(self) < MAX_OPEN or len(active := self.active) < MAX_OPEN:
+        if len(self) < self._max_open or len(active := self.active) < self._max_open:
             return
         if overdue := [each for each in active if each.held_until_s <= runtime.monotonic()]:
             overdue[0].abandon(Refusal("silent", "the exchange was too slow, and its slot was needed"))
 
     def free_slices(self, except_for: Sequence[Exchange] = ()) -> list[int]:
         """Return the slices that no exchange holds and that have no pending delta, least recently exchanged first."""
-        holding = [*(each for each in self.active if each.held_until_s > runtime.monotonic()), *self._deltas.pending]
-        return self._order.stalest({index for each in holding if each not in except_for for index in each.slices})
+        held = {index for each in self._holding if each not in except_for for index in each.slices}
+        return self._order.stalest(held)
+
+    def shareable_slices(self, pull: float) -> set[int]:
+        """Return the slices that are free, or that can take part in another exchange with the given pull."""
+        totals = [0.0] * self._slices
+        for exchange in self._holding:
+            for index in exchange.slices:
+                totals[index] += exchange.pull
+        return {index for index, total in enumerate(totals) if not total or total + pull <= MAX_TOTAL_PULL}
 
     def slices_for(self, partner: str, except_for: Sequence[Exchange] = ()) -> list[int]:
         """Return the free slices in order of preference.
@@ -138,3 +162,7 @@ class OpenExchanges:
             return 0
         held = sum(len(each.slices) for each in shared) if shared and len(self._members.live) > 1 else 0
         return max(0, math.ceil(self._slices / 2) - held)
+
+    @property
+    def _holding(self) -> list[Exchange]:
+        return [*(each for each in self.active if each.held_until_s > runtime.monotonic()), *self._deltas.pending]

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median_high
 
 START_BITS_PER_S = 1e6
@@ -23,6 +23,9 @@ START_BITS_PER_S = 1e6
 
 The value is low, because exchanges that pile up on a slower connection would each measure only a part of its bandwidth.
 """
+
+SERVER_BITS_PER_S = 1e9
+"""Bandwidth assumed for an auxiliary peer without an upload limit, in bit/s."""
 
 MEASUREMENTS = 16
 """Number of recent exchanges from which the bandwidth is estimated."""
@@ -38,6 +41,9 @@ NEAR_LIMIT = 0.8
 
 BURST_S = 15.0
 """Capacity of the bucket in seconds of allowance. It covers the time that an offer takes at a 4 s round-trip time."""
+
+SURPLUS_S, SURPLUS_SLICES = 3.0, 1.5
+"""A peer has upload to spare if its bucket holds this many seconds of allowance, and this many smallest offers."""
 
 MIN_EXCHANGE_BYTES = 2048
 """If slices are tiny, a peer saves up this many tokens before it makes an offer, so that headers do not dominate."""
@@ -56,11 +62,13 @@ class BandwidthBudget:
         share: Fraction of the measured bandwidth that exchanges may use.
         max_upload: Maximum upload rate in bit/s, or None for no limit.
         max_download: Maximum download rate in bit/s, or None for no limit.
+        is_server: Whether the connection is faster than any partner's, so that no single partner can measure it.
     """
 
     share: float = 0.5
     max_upload: float | None = None
     max_download: float | None = None
+    is_server: bool = False
 
     def allowance(self, bandwidth: float) -> float:
         """Return the rate at which exchanges may upload, given the measured bandwidth. Both are in bit/s.
@@ -68,6 +76,8 @@ class BandwidthBudget:
         An exchange downloads a similar amount as it uploads, so the download limit also applies.
         """
         max_upload = self.max_upload or math.inf
+        if self.is_server:
+            bandwidth = self.max_upload or SERVER_BITS_PER_S
         # The measurement passes through the rate limiter, so it cannot show by how much the connection is faster.
         upload = max_upload if bandwidth >= NEAR_LIMIT * max_upload else self.share * bandwidth
         return min(upload, self.max_download or math.inf)
@@ -142,12 +152,14 @@ class Pacer:
 
     Attributes:
         bandwidth: The estimate of the upload bandwidth. The caller adds the measurements.
+        download: The same for the download from auxiliary peers.
         min_slices: Number of slices that this peer saves up for before it makes an offer.
     """
 
     def __init__(self, budget: BandwidthBudget, slice_bytes: float, now_s: float, slices: int = 1) -> None:
         self.slices = slices
         self.bandwidth = BandwidthEstimator()
+        self.download = BandwidthEstimator()
         self._budget = budget
         self._slice_bytes = slice_bytes
         self.min_slices = math.ceil(MIN_EXCHANGE_BYTES / slice_bytes)
@@ -171,6 +183,22 @@ class Pacer:
     def is_allowance_known(self) -> bool:
         """Whether `allowance` follows from a measurement or from the user's limits, rather than from an assumption."""
         return self.bandwidth.bits_per_s is not None or self.allowance == self._budget.allowance(math.inf)
+
+    @property
+    def download_allowance(self) -> float:
+        """The rate at which exchanges may download, in bit/s. It is infinite unless a limit is known."""
+        limits = replace(self._budget, max_upload=self._budget.max_download)
+        return limits.allowance(self.download.bits_per_s or math.inf)
+
+    @property
+    def is_upload_limited(self) -> bool:
+        """Whether the allowance, rather than the minimum interval between two offers, limits this peer's exchanges."""
+        return self.sweep_s > self._interval_s
+
+    @property
+    def has_surplus(self) -> bool:
+        """Whether tokens have been accruing faster than they are spent."""
+        return self._balance_bytes > max(SURPLUS_SLICES * self._min_bytes, self._bytes_in(SURPLUS_S))
 
     def advance(self, now_s: float, interval_s: float) -> None:
         """Add the tokens that have accrued until `now_s`, and set the minimum interval between two offers."""

@@ -114,6 +114,7 @@ class ExchangeProtocol:
         received_bytes: Payload bytes received so far.
         acked_bytes: Payload bytes that the partner has acknowledged so far.
         upload: The longest part of an outgoing leg whose arrival the partner has timed, as (bytes, seconds).
+        download: The same for the incoming legs.
     """
 
     def __init__(
@@ -134,6 +135,7 @@ class ExchangeProtocol:
         self.received_bytes = 0
         self.acked_bytes = 0
         self.upload = (0, 0.0)
+        self.download = (0, 0.0)
         self._own_legs = (2,) if self.is_encoder else (1, 3)
         self._seed = seed
         self._check_norm = check_norm
@@ -262,6 +264,7 @@ class ExchangeProtocol:
             ack = Ack(received_bytes=self.received_bytes, timed_bytes=timer.size_bytes, seconds=timer.seconds)
             self._control = [Message(ack=ack)]
         if is_complete:
+            self.download = max(self.download, (timer.size_bytes, timer.seconds))
             self._add_leg(self._incoming)
             self._incoming = bytearray()
 

@@ -183,6 +183,12 @@ class PartnerTrust:
         return {partner for partner, record in self._records.items() if record.is_reported}
 
     @property
+    def accused(self) -> list[str]:
+        """The partners that are not trusted because their deltas have raised the loss, starting with the worst."""
+        harmful = [name for name, record in self._records.items() if record.is_harmful and not self.is_trusted(name)]
+        return sorted(harmful, key=lambda name: self._records[name].score)
+
+    @property
     def changing_identity(self) -> str | None:
         """One id of a series of new identities that raise the loss and never stay, if there is such a series."""
         is_harmful = self._newcomers.is_harmful and self._newcomers.score < SUSPICIOUS_SCORE

@@ -26,6 +26,7 @@ TICKET_BYTES = 16
 
 MAX_BLOCKED = 20_000
 MAX_INVITED = 2_000
+MAX_AUXILIARIES = 8
 """Limits on the access list, chosen so that it fits in a single message."""
 
 PEER_ID = re.compile("[a-z2-7]{32}")
@@ -36,6 +37,7 @@ NO_TICKET = Refusal("ticket", "this run admits only peers that have its join lin
 
 _PeerId = Annotated[str, Field(pattern=f"^{PEER_ID.pattern}$")]
 _Name = Annotated[str, Field(pattern=f"^{NAME.pattern}$")]
+_Address = Annotated[str, Field(pattern="^[!-~]{1,400}$")]
 
 
 def make_ticket(secret: str, peer_id: str) -> bytes:
@@ -58,11 +60,18 @@ class AccessList:
         blocked: Ids of the peers that are excluded, including those whose invitations have been revoked.
         invited: The name of each invited member, keyed by peer id.
         is_invitation_only: Whether the shared join link is void, so that only invited peers are admitted.
+        auxiliaries: The multiaddr of the DHT node of each invited peer that is an auxiliary peer, keyed by peer id.
     """
 
     blocked: frozenset[str] = frozenset()
     invited: Annotated[Mapping[_PeerId, _Name], Field(max_length=MAX_INVITED)] = field(default_factory=dict)
     is_invitation_only: bool = False
+    auxiliaries: Annotated[Mapping[_PeerId, _Address], Field(max_length=MAX_AUXILIARIES)] = field(default_factory=dict)
+
+    @property
+    def auxiliary_addresses(self) -> list[str]:
+        """The multiaddrs of the auxiliary peers whose appointments have not been revoked."""
+        return [address for peer_id, address in self.auxiliaries.items() if peer_id not in self.blocked]
 
     @property
     def members(self) -> dict[str, str]:
@@ -82,6 +91,7 @@ class AccessList:
 
     def describe(self) -> list[str]:
         """Return one clause for each way in which the list differs from an empty one."""
-        counts = {"invited": len(self.members), "blocked": len(self.blocked)}
+        auxiliaries = len(self.auxiliary_addresses)
+        counts = {"invited": len(self.members) - auxiliaries, "auxiliary": auxiliaries, "blocked": len(self.blocked)}
         clauses = [f"{count} {what}" for what, count in counts.items() if count]
         return ["invitation-only", *clauses] if self.is_invitation_only else clauses

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import resource
 from collections.abc import Callable, Mapping
 from contextlib import closing, nullcontext
 from copy import copy
@@ -30,6 +29,7 @@ from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.swarm.download_limits import DownloadLimits
 from peer.system.cpu import lower_priority
+from peer.system.files import raise_file_limit
 from peer.system.progress import activity
 from peer.system.runtime import run_in_thread
 from peer.system.signals import on_shutdown_signal
@@ -166,12 +166,6 @@ class Daemon:
 
 # ---------------------------------------------------------------- entry point
 
-MAX_OPEN_FILES = 8192
-"""Requested limit on the number of open files.
-
-Each connection needs a file descriptor, and the default limit is often 1024 or 256.
-"""
-
 
 def main(config: Config, on_event: Callable[[EventRecord], None], options: Mapping[str, Any] | None = None) -> Stop:
     """Run one peer until it stops. User-facing messages are sent to the "peer" logger.
@@ -185,7 +179,7 @@ def main(config: Config, on_event: Callable[[EventRecord], None], options: Mappi
         PeerError: If the peer cannot start or fails while running.
     """
     Home(config.home).create()
-    _raise_file_limit()
+    raise_file_limit()
     if is_worker(os.environ):
         run_worker(WorkerGroup(os.environ), config.device)
     limits = DownloadLimits(config, Home(config.home))
@@ -217,10 +211,3 @@ async def _run_until_signal(daemon: Daemon) -> Stop:
 
     with on_shutdown_signal(leave):
         return await daemon.run()
-
-
-def _raise_file_limit() -> None:
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    limit = MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, MAX_OPEN_FILES)
-    if soft != resource.RLIM_INFINITY and soft < limit:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))

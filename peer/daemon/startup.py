@@ -136,6 +136,8 @@ def _hash_request(config: Config) -> str:
 
 def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tuple[str, ...]]:
     """Return the run's manifest and the data sources to use. A downloaded tokenizer is written to `folder`."""
+    if config.link is not None and config.link.appointment:
+        raise ConfigError("this link appoints an auxiliary peer, which does not train; run: peer auxiliary LINK")
     if config.link is not None and config.run is None and not config.model:
         run = download_run(config.link, config, folder, home)
     else:

@@ -23,8 +23,8 @@ from urllib.parse import urlsplit
 
 from peer.daemon.config import Config
 from peer.errors import ConfigError
-from peer.lm.manifest import Manifest
 from peer.monitoring.events import EventRecord
+from peer.run import Run
 from peer.storage.home import Home
 
 logger = logging.getLogger(__name__)
@@ -47,7 +47,7 @@ It may be called from any thread, and must not block or raise exceptions.
 
 
 @contextmanager
-def event_listener(config: Config, run: Manifest, printer: Listener) -> Iterator[Listener]:
+def event_listener(config: Config, run: Run, printer: Listener) -> Iterator[Listener]:
     """Yield a listener that passes events to the printer and to all configured trackers.
 
     Raises:
@@ -123,7 +123,7 @@ def scalars(record: EventRecord) -> dict[str, float]:
     return found
 
 
-def _log_to_tensorboard(home: Path, run: Manifest, start: EventRecord, records: Iterator[EventRecord]) -> None:
+def _log_to_tensorboard(home: Path, run: Run, start: EventRecord, records: Iterator[EventRecord]) -> None:
     """Write TensorBoard event files. After a restart, logging resumes at the round of the restored checkpoint."""
     from torch.utils.tensorboard import SummaryWriter
 
@@ -135,7 +135,7 @@ def _log_to_tensorboard(home: Path, run: Manifest, start: EventRecord, records: 
                 writer.add_scalar(name, value, record["round"])
 
 
-def _log_to_wandb(project: str, home: Path, run: Manifest, start: EventRecord, records: Iterator[EventRecord]) -> None:
+def _log_to_wandb(project: str, home: Path, run: Run, start: EventRecord, records: Iterator[EventRecord]) -> None:
     """Log metrics to Weights & Biases.
 
     A new W&B run is created each time the daemon starts. The W&B runs of all peers in the swarm belong to one group.

@@ -20,7 +20,7 @@ from peer.net.client import ClientOptions, client_session
 from peer.net.dht import KNOWN_FILE
 from peer.net.join_link import JoinLink
 from peer.net.limits import RateLimits
-from peer.run import RESTRICTED
+from peer.run import RESTRICTED, Run
 from peer.statesync.run_config import download_attachment, fetch_run_config
 from peer.storage.home import Home
 from peer.swarm.config import SwarmConfig
@@ -52,6 +52,26 @@ def download_run(link: JoinLink, config: SwarmConfig, folder: Path, home: Home |
     run = client_session(
         options, lambda network: fetch_run_config(network, link, Manifest, folder, waits=home is not None)
     )
+    return _check_portable(run)
+
+
+async def wait_for_run(network: Network, link: JoinLink, folder: Path) -> Run:
+    """Download the definition of any kind of run, however long it takes for a member to come online.
+
+    Raises:
+        ConfigError: If the definition is invalid, or if the link does not admit this peer.
+    """
+    while True:
+        try:
+            run = await fetch_run_config(network, link, Run, folder, waits=True)
+            if not {"config", "tokenizer"} <= run.task.keys() or run.unit != "tokens":
+                return run
+            return _check_portable(await fetch_run_config(network, link, Manifest, folder))
+        except Unreachable as error:
+            logger.warning("%s. Retrying", error)
+
+
+def _check_portable(run: Manifest) -> Manifest:
     if run.data.paths:
         raise ConfigError(
             f"run {run.run_id} ({run.name}) refers to the local path {run.data.paths[0]!r}, which is not allowed for "

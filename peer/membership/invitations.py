@@ -7,12 +7,16 @@ import itertools
 from collections.abc import Sequence
 from dataclasses import replace
 
-from peer.core.access import MAX_INVITED, NAME, SECRET_BYTES, AccessList
+from peer.core.access import MAX_AUXILIARIES, MAX_INVITED, NAME, SECRET_BYTES, AccessList
 from peer.errors import ConfigError
 from peer.membership.organizer import ORGANIZER, organizer_key, with_organizer
+from peer.net.addresses import format_transport
 from peer.net.join_link import JoinLink
 from peer.run import Run
 from peer.storage.home import Home
+
+AUXILIARY = "auxiliary"
+"""The name under which the first auxiliary peer is invited. Further ones are numbered."""
 
 
 def invite(access: AccessList, run: Run, home: Home, names: Sequence[str]) -> tuple[AccessList, dict[str, JoinLink]]:
@@ -41,3 +45,26 @@ def invite(access: AccessList, run: Run, home: Home, names: Sequence[str]) -> tu
     if len(invited) > MAX_INVITED:
         raise ConfigError(f"a run can have at most {MAX_INVITED:,} invitations; invite fewer members")
     return replace(access, invited=invited), links
+
+
+def appoint(access: AccessList, run: Run, home: Home, host: str, port: int) -> tuple[AccessList, str, JoinLink]:
+    """Return the access list with an auxiliary peer at the given address, its name, and its link.
+
+    The link determines the key of the peer's DHT node, so members know its multiaddr before it has been started.
+    Appointing the same address again gives the same link.
+
+    Raises:
+        ConfigError: If there are too many auxiliary peers, or if `home` lacks the organizer's key.
+    """
+    transport = format_transport(host, port)
+    known = {access.members.get(peer_id): address for peer_id, address in access.auxiliaries.items()}
+    names = [AUXILIARY, *(f"{AUXILIARY} {number}" for number in range(2, MAX_AUXILIARIES + 1))]
+    same = [name for name in names if known.get(name, "").startswith(f"{transport}/")]
+    if (name := next(iter(same + [each for each in names if each not in access.members.values()]), None)) is None:
+        raise ConfigError(f"a run can have {MAX_AUXILIARIES} auxiliary peers; dismiss one with: peer run revoke NAME")
+    access, links = invite(access, run, home, [name])
+    identity = links[name].identity
+    assert identity is not None
+    address = f"{transport}/p2p/{identity.dht_id}"
+    auxiliaries = {peer_id: each for peer_id, each in access.auxiliaries.items() if peer_id not in access.blocked}
+    return replace(access, auxiliaries=auxiliaries | {identity.peer_id: address}), name, links[name].via([address])

@@ -45,15 +45,17 @@ class PeerList:
 
     Attributes:
         time_s: Unix time of the snapshot. The snapshot time and the records' expiry times use the local clock.
-        count: Number of other peers.
+        count: Number of other peers that train.
         peers: Records of all other peers, or a sample of them in a large swarm.
         credits: The invited members and their work, including this peer and those that are offline.
+        auxiliaries: Number of auxiliary peers among `peers`.
     """
 
     time_s: float
     count: int
     peers: tuple[Member, ...]
     credits: tuple[Credit, ...] = ()
+    auxiliaries: int = 0
 
 
 _JSON = TypeAdapter(PeerList)
@@ -158,15 +160,33 @@ class MemberList:
         return [member for member in self._admitted if member.version.is_compatible]
 
     @property
+    def trainers(self) -> list[Member]:
+        """The members in `live` that are not auxiliary peers."""
+        return [member for member in self.live if not self.is_auxiliary(member.peer_id)]
+
+    @property
+    def auxiliaries(self) -> list[Member]:
+        """The other auxiliary peers that are live."""
+        return [member for member in self.live if self.is_auxiliary(member.peer_id)] if self._auxiliary_ids else []
+
+    def is_auxiliary(self, peer_id: str) -> bool:
+        """Return whether the organizer has appointed a peer as an auxiliary peer. Such a peer is not in the quorum."""
+        return peer_id in self.amendment.access.auxiliaries
+
+    @property
+    def _auxiliary_ids(self) -> list[str]:
+        return [each for each in self.amendment.access.auxiliaries if self.check_access(each) is None]
+
+    @property
     def live_voters(self) -> list[Member]:
-        """The live members of the quorum in its secret order, preceded by the peer that serves a rollback."""
+        """The live members of the quorum in its secret order, after a rollback's donor and the auxiliary peers."""
         live = {member.peer_id: member for member in self.live}
         return [live[peer_id] for peer_id in self._voter_ids if peer_id in live]
 
     @property
     def _voter_ids(self) -> list[str]:
         rollback = self.amendment.rollback
-        return list(dict.fromkeys([*([rollback.donor] if rollback else []), *self.quorum.known]))
+        return list(dict.fromkeys([*([rollback.donor] if rollback else []), *self._auxiliary_ids, *self.quorum.known]))
 
     @property
     def _admitted(self) -> list[Member]:
@@ -179,10 +199,11 @@ class MemberList:
 
     @property
     def count(self) -> int:
-        """The number of other live members. The value is an estimate if only a sample of the members is tracked."""
+        """The number of other live members that train. It is an estimate if only a sample of them is tracked."""
         live, admitted = len(self.live), len(self._admitted)
         compatible_share = live / admitted if admitted else 1.0
-        return live if self.knows_all else max(live, round(compatible_share * (self._size.size - 1)))
+        count = live if self.knows_all else max(live, round(compatible_share * (self._size.size - 1)))
+        return count - len(self.auxiliaries)
 
     @property
     def record_age_s(self) -> float:
@@ -222,14 +243,14 @@ class MemberList:
         self._size.is_member = self._is_member
         is_complete = voters or self.knows_all
         if not voters or self.knows_all:
-            records = await self.network.members(self.run_id)
+            records = await self.network.members(self.run_id, including=self._auxiliary_ids)
         else:
             everyone = self._size.size <= 2 * MAX_VOTERS
             records = await self.network.members(self.run_id, everyone, () if everyone else self._voter_ids)
         self._update_credits([self._own, *self._add(records)])
         known = [each for each in self._sample.records(self.now()) if each.version.is_compatible]
-        admitted = [each for each in known if self.check_access(each.peer_id) is None]
-        quorum = self.quorum.without(lambda peer_id, _: self.check_access(peer_id) is not None)
+        admitted = [each for each in known if self._may_vote(each.peer_id)]
+        quorum = self.quorum.without(lambda peer_id, _: not self._may_vote(peer_id))
         self.quorum = quorum.observe(admitted, self.now(), self.count + 1, is_complete)
         for listener in self.listeners:
             listener()
@@ -348,6 +369,9 @@ class MemberList:
         if counts := [each.tokens for each in summaries if each.weights == "trained" and each.tokens]:
             self.credits = update_credits(self.credits, self.amendment.access.members, records, median_low(counts))
 
+    def _may_vote(self, peer_id: str) -> bool:
+        return self.check_access(peer_id) is None and not self.is_auxiliary(peer_id)
+
     def _is_member(self, record: Member) -> bool:
         return self._has_ticket(record.peer_id, record.ticket) and self.check_access(record.peer_id) is None
 
@@ -365,4 +389,6 @@ class MemberList:
             ahead_s = now_s - self.now()
             peers = tuple(replace(member, expires_s=member.expires_s + ahead_s) for member in self.live)
             with suppress(OSError):  # ignore write errors, such as a full disk
-                await asyncio.to_thread(write, self._file, PeerList(now_s, self.count, peers, self.credits))
+                await asyncio.to_thread(
+                    write, self._file, PeerList(now_s, self.count, peers, self.credits, len(self.auxiliaries))
+                )

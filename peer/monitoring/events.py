@@ -78,6 +78,7 @@ class Start(Event):
     max_download: download limit in bits per second, null if unlimited
     quota: monthly traffic limit in bytes (sent and received), null if unlimited
     unit: unit of the `tokens` and `swarm_tokens` fields of later events, such as "tokens" or "images"
+    is_auxiliary: whether this is an auxiliary peer, which averages but does not train
     """
 
     kind = "start"
@@ -101,6 +102,7 @@ class Start(Event):
     max_download: float | None = None
     quota: int | None = None
     unit: str = "tokens"
+    is_auxiliary: bool = False
 
 
 @dataclass(frozen=True)

@@ -120,6 +120,7 @@ class Status:
     renewed: float | None = None
     is_bootstrap: bool = False
     is_library: bool = False
+    is_auxiliary: bool = False
     pid: int | None = None
     uptime_s: float | None = None
     started: str = ""

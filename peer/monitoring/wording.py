@@ -26,6 +26,7 @@ _REASON_GROUPS = {
     "too many rounds apart": ("lag",),
     "one model outdated": ("quality", "rollback"),
     "peer not admitted": ("ticket", "blocked", "uninvited", "banned", "identity"),
+    "suspected by the auxiliary peer": ("suspected",),
     "different version": ("protocol",),
     "different run or model": ("run", "init-hash", "shapes"),
     "duplicate peer id": ("self",),

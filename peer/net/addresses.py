@@ -29,6 +29,9 @@ _LOCAL_NETWORKS = [
     )
 ]
 MAX_PORT = 65535
+BOOTSTRAP_PORT = 7700
+"""Default port of the DHT node on a public server. Its gRPC server uses the next one."""
+
 _LABEL = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 _NAME = re.compile(rf"{_LABEL}(?:\.{_LABEL})*\.?", re.ASCII)
 _BASE58 = "[1-9A-HJ-NP-Za-km-z]"

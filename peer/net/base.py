@@ -178,11 +178,14 @@ class Network(Protocol):
     """Interface for discovering peers and opening streams to them."""
 
     async def start(self, serve: Serve) -> None:
-        """Connect to the DHT and start accepting streams.
+        """Connect to the DHT and start accepting streams. If the network is running, only `serve` is replaced.
 
         Raises:
             ConfigError: If a port is already in use.
         """
+
+    def add_bootstraps(self, addresses: Sequence[str]) -> None:
+        """Stay connected to further DHT nodes, given as multiaddrs. They may be offline at first."""
 
     @property
     def peer_id(self) -> str:

@@ -22,7 +22,7 @@ import base58
 
 from peer.core.version import describe_unknown_format
 from peer.errors import ConfigError
-from peer.net.addresses import parse_bootstrap
+from peer.net.addresses import Multiaddr, parse_bootstrap, parse_multiaddr
 
 if TYPE_CHECKING:
     from peer.identity import Identity
@@ -63,6 +63,12 @@ class JoinLink:
         if not self.invitation:
             return None
         return Identity(hashlib.sha256(b"peerloom invited identity\0" + bytes.fromhex(self.invitation)).digest())
+
+    @property
+    def appointment(self) -> Multiaddr | None:
+        """The address of the link's own identity, which only a link from `peer run appoint` contains."""
+        own = self.identity
+        return next((each for each in map(parse_multiaddr, self.bootstraps) if own and each.key == own.dht_id), None)
 
     def via(self, bootstraps: Sequence[str]) -> JoinLink:
         """Return a copy with the first `MAX_BOOTSTRAPS` distinct addresses."""

@@ -18,6 +18,9 @@ MAX_INCOMING_STREAMS = 64
 A per-peer limit alone is not sufficient, because anyone can create any number of peer ids.
 """
 
+MAX_AUXILIARY_STREAMS = 512
+"""The same limit for an auxiliary peer, which exchanges with all members at once."""
+
 MAX_STREAMS_PER_PEER = 8
 """Maximum number of open incoming streams per peer.
 
@@ -50,7 +53,8 @@ class ConnectionLimiter:
     fewest recent streams is evicted.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, max_streams: int = MAX_INCOMING_STREAMS) -> None:
+        self._max_streams = max_streams
         self._open: Counter[str] = Counter()
         # Maps each peer id to a tuple of (number of streams in the last minute, timestamp).
         self._recent: dict[str, tuple[float, float]] = {}
@@ -74,8 +78,8 @@ class ConnectionLimiter:
         if self._open[peer_id] >= MAX_STREAMS_PER_PEER:
             detail = f"reached the limit of {MAX_STREAMS_PER_PEER} open streams; close a stream first"
             return Refusal("too-many", detail)
-        if self._open.total() >= MAX_INCOMING_STREAMS:
-            return Refusal("busy", f"all {MAX_INCOMING_STREAMS} streams are in use; try another peer, or retry later")
+        if self._open.total() >= self._max_streams:
+            return Refusal("busy", f"all {self._max_streams} streams are in use; try another peer, or retry later")
         self._open[peer_id] += 1
         return None
 

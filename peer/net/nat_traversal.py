@@ -383,7 +383,10 @@ class NatTraversal:
 
     async def _reach(self, peer_id: str, relay: str) -> tuple[Pipe, Route]:
         """Connect to the server of a peer registered with the relay, and return the pipe and the route type."""
-        token, connection = os.urandom(TOKEN_BYTES), await self._open(relay)
+        token = os.urandom(TOKEN_BYTES)
+        if parse_peer(relay)[0] == parse_peer(self._transport.address())[0]:
+            return await self._call_back(peer_id, token), "reversed"
+        connection = await self._open(relay)
         own, keep = self._own_address(relay), False
         arriving = self._relay.expect(token) if own else None
         try:
@@ -411,6 +414,20 @@ class NatTraversal:
             if not keep:
                 await connection.close()
 
+    async def _call_back(self, peer_id: str, token: bytes) -> Pipe:
+        """Let a peer that is registered with this peer's own relay open the connection."""
+        arriving = self._relay.expect(token)
+        try:
+            if reason := self._relay.deliver(peer_id, Invitation(token=token)):
+                raise Unreachable(f"the peer cannot be invited through this peer's relay: {reason}")
+            pipe = await arriving
+            await pipe.introduce("")
+            return pipe
+        except PIPE_ERRORS as error:
+            raise Unreachable("the peer has disconnected") from error
+        finally:
+            arriving.cancel()
+
     def _own_address(self, relay: str) -> str:
         """Return an address at which the invited peer can dial this peer, using the same IP version as the relay."""
         version = ip_version(parse_peer(relay)[1])
@@ -423,9 +440,8 @@ class NatTraversal:
                 connection = await self._open(invitation.address or relay)
                 stack.push_async_callback(connection.close)
                 seen = await connection.connect(invitation.token)
-                pipe = (
-                    connection if invitation.address else await _punched_or_relayed(connection, seen, invitation.token)
-                )
+                is_reversed = invitation.address or not seen
+                pipe = connection if is_reversed else await _punched_or_relayed(connection, seen, invitation.token)
                 if pipe is not connection:
                     stack.push_async_callback(pipe.close)
                     await connection.close()

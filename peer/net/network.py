@@ -134,6 +134,7 @@ class InternetNetwork:
         uses_lan = endpoint.lan and not is_local_swarm and self._listen in (None, own_host())
         self._lan = LanDiscovery(self._lan_announcement, self._dht.join) if uses_lan else None
         self._tasks: list[asyncio.Task[None]] = []
+        self._serve: Serve = lambda stream: stream.close()
         self._home = home
         self._last_file = home / LAST_FILE
         self._last_file_lock = asyncio.Lock()
@@ -142,16 +143,19 @@ class InternetNetwork:
             self._last_expiry_s = float(self._last_file.read_text("ascii"))
 
     async def start(self, serve: Serve) -> None:
-        """Start the gRPC server and the DHT node.
+        """Start the gRPC server and the DHT node, or only replace `serve` if they are running.
 
         Raises:
             ConfigError: If a port is already in use.
             Unreachable: If p2pd does not start.
         """
+        self._serve = serve
+        if self._tasks:
+            return
         async with AsyncExitStack() as undo:
             undo.push_async_callback(self.close)
             port, dht_port = self._ports if any(self._ports) else await asyncio.to_thread(load_ports, self._home)
-            await self._transport.start(serve, port, self._relay, self._listen)
+            await self._transport.start(lambda stream: self._serve(stream), port, self._relay, self._listen)
             if self._announce is None:
                 self._host = self._listen or await _own_host(self._bootstraps)
             elif not await _is_resolvable(self._host):
@@ -170,6 +174,12 @@ class InternetNetwork:
             if not self._dht.is_isolated:  # avoid starting with an address that other peers cannot dial
                 await wait_for_event(self._monitor.measured, MEASURE_TIMEOUT_S)
             undo.pop_all()
+
+    def add_bootstraps(self, addresses: Sequence[str]) -> None:
+        """Stay connected to further DHT nodes, given as multiaddrs. They may be offline at first."""
+        for address in addresses:
+            with suppress(ConfigError):
+                self._dht.add_bootstrap(parse_multiaddr(address))
 
     @property
     def transferred_bytes(self) -> int:

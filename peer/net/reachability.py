@@ -134,7 +134,10 @@ class ReachabilityMonitor:
     async def _measure(self, hosts: dict[int, str]) -> None:
         """Find a route for each IP version that is available on this machine."""
         relays = await self._find_relays()
-        usable = [[relay for relay in relays if ip_version(parse_peer(relay)[1]) == version] for version in hosts]
+        versions = {
+            relay: ip_version(parse_peer(relay)[1]) or 4 for relay in relays
+        }  # A host name is dialed over IPv4.
+        usable = [[relay for relay in relays if versions[relay] == version] for version in hosts]
         found = [await self._measure_with(each) for each in usable if each]
         found.sort(key=lambda each: _ORDER.index(each[0].route))
         self.reachability = found[0][0] if found else Reachability("unknown", "no peer is available for the check yet")

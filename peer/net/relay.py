@@ -208,17 +208,12 @@ class RelayServer:
     async def Invite(self, request: Invitation, context: Any) -> InviteResponse:
         """Invite a registered peer to connect to the caller, either directly or through this relay."""
         caller = await self._caller(context)
-        invitations = self._registered.get(request.peer_id)
-        if invitations is None:
-            return InviteResponse(reason="unknown")
         if len(request.token) != TOKEN_BYTES:
             return InviteResponse(reason="malformed")
         if request.address and not _is_own(request.address, caller, seen_address(context.peer())):
             return InviteResponse(reason="address")  # a caller may only supply its own address
-        if invitations.full():
-            return InviteResponse(reason="busy")
-        invitations.put_nowait(Invitation(peer_id=peer_id_of(caller), token=request.token, address=request.address))
-        return InviteResponse()
+        invitation = Invitation(peer_id=peer_id_of(caller), token=request.token, address=request.address)
+        return InviteResponse(reason=self.deliver(request.peer_id, invitation))
 
     async def Connect(self, _: object, context: Any) -> None:
         """Connect the caller to the peer that presents the same token."""
@@ -241,6 +236,14 @@ class RelayServer:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, refused)
 
     # ------------------------------------------------------------------
+
+    def deliver(self, peer_id: str, invitation: Invitation) -> str:
+        """Pass an invitation on to a registered peer, and return the reason if that is not possible."""
+        invitations = self._registered.get(peer_id)
+        if invitations is None or invitations.full():
+            return "unknown" if invitations is None else "busy"
+        invitations.put_nowait(invitation)
+        return ""
 
     def expect(self, token: bytes) -> asyncio.Future[IncomingPipe]:
         """Return a future for the pipe of the next peer that calls Connect with this token.

@@ -82,11 +82,13 @@ class SwarmSpeeds:
         total: Σ v, which is the number of peers if they are equally fast.
         total_weight: Σ √v.
         slowdown: Duration of this peer's steps divided by that of the fastest peer's steps, but at least 1.
+        dilution: Factor by which the weight of auxiliary peers slows the swarm's mean (see `peer.core.auxiliary`).
     """
 
     total: float = 1.0
     total_weight: float = 1.0
     slowdown: float = 1.0
+    dilution: float = 1.0
 
     @classmethod
     def of(cls, own: float, sample: Sequence[float], peers: int, batch_ratio: float = 1.0) -> SwarmSpeeds:
@@ -109,7 +111,7 @@ class SwarmSpeeds:
     @property
     def growth(self) -> float:
         """The factor by which the swarm's steps may exceed those of one peer. It is n^¾ for n equal peers."""
-        return max(1.0, float(self.total_weight / self.total**0.25))
+        return self.dilution * max(1.0, float(self.total_weight / self.total**0.25))
 
 
 @dataclass(frozen=True)
@@ -207,7 +209,7 @@ class OuterConfig:
         gain = _clamp(speeds.growth / scale, min_gain, max_gain)
         max_step_scale = max(min_gain, min(speeds.growth, max_scale * max_gain))
         # The weight decay is multiplied by f A too, but should only grow with the square root of the swarm's work.
-        size_decay = min(1.0, math.sqrt(speeds.total) / min(speeds.growth, max_step_scale))
+        size_decay = min(1.0, speeds.dilution * math.sqrt(speeds.total) / min(speeds.growth, max_step_scale))
         return OuterSettings(
             gain=gain,
             lag_steps=lag_steps,

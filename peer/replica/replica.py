@@ -19,7 +19,8 @@ import torch
 from torch import Tensor
 
 from peer.core.amendment import Amendment
-from peer.core.fingerprint import Fingerprint
+from peer.core.auxiliary import auxiliary_share
+from peer.core.fingerprint import Fingerprint, Projection
 from peer.core.forecast import Forecast, Machine
 from peer.core.member import Claims, Member
 from peer.core.scratch import Scratch
@@ -108,7 +109,10 @@ class Replica:
         revision: See `ReplicaStatus.revision`.
         sweep_s: Time in which this peer exchanges the whole model once, in seconds, or infinity.
         outer: The gain, lag and learning rate multiplier that are currently in effect.
+        is_auxiliary: Whether this is a `peer.replica.auxiliary.AuxiliaryReplica`.
     """
+
+    is_auxiliary = False
 
     def __init__(
         self,
@@ -232,8 +236,10 @@ class Replica:
     def measure_fingerprint(self) -> None:
         """Add the current fingerprint to `summary`, if the replica is done. Frozen tensors are measured only once."""
         if self.clock.is_done and not self._is_final:
-            frozen = self._fingerprint.frozen if self._fingerprint else project_frozen(find_frozen(self.state))
-            self._fingerprint = Fingerprint(project_weights(self.state.weights), frozen)
+            self._fingerprint = Fingerprint(project_weights(self.state.weights), self._project_frozen())
+
+    def _project_frozen(self) -> Projection:
+        return self._fingerprint.frozen if self._fingerprint else project_frozen(find_frozen(self.state))
 
     def finalize(self) -> None:
         """Make the weights of a replica that is done final, so that it ignores further deltas."""
@@ -424,6 +430,10 @@ class Replica:
         """The weight of this peer when models are averaged, which follows from its recent work per second."""
         return self.run.exchange.work_weight(self.outer.speed_scale * self.clock.recent_work_per_s)
 
+    def cap_weight(self, claimed: float) -> float:
+        """Return the weight that a partner gets for the one that it reports."""
+        return self.run.exchange.cap_weight(claimed)
+
     @property
     def work_share(self) -> float:
         """The fraction of the swarm's work that this peer does, estimated from a sample of peers."""
@@ -455,13 +465,16 @@ class Replica:
             sweep_s=self.sweep_s if self.sweep_s < math.inf else None,
         )
 
-    def observe_swarm(self, sample: Sequence[Member], peers: int, idle: Collection[str] = ()) -> None:
+    def observe_swarm(
+        self, sample: Sequence[Member], peers: int, idle: Collection[str] = (), auxiliaries: int = 0
+    ) -> None:
         """Update the estimate of the swarm's work.
 
         Args:
-            sample: Records that were sampled at random from the other peers.
-            peers: Number of other peers.
+            sample: Records that were sampled at random from the other peers that train.
+            peers: Number of other peers that train.
             idle: Ids of the peers whose work does not reach this peer, whatever they claim.
+            auxiliaries: Number of auxiliary peers that this peer exchanges with.
         """
         revision, own, clock = self.revision, self.summary, self.clock
 
@@ -485,6 +498,8 @@ class Replica:
             self._speeds = SwarmSpeeds.of(1.0, [1.0], peers)
         else:
             self._speeds = SwarmSpeeds.of(clock.work_per_s, useful, peers, clock.mean_step_work / (batch or 1.0))
+        share = auxiliary_share(self._speeds.total_weight, self.run.outer.gain != "auto")
+        self._speeds = replace(self._speeds, dilution=1 + auxiliaries * share)
         self._min_tokens = median_low([own.tokens, *(tokens_of(each.summary) for each in sample)]), revision
 
     # ------------------------------------------------------------------ saving and replacing the state

@@ -95,6 +95,16 @@ class RoundClock:
         if (round_s := self._run.round_seconds) and self._due_s < self.now():
             self._due_s += math.ceil((self.now() - self._due_s) / round_s) * round_s
 
+    def follow(self, round: int, tokens: int) -> None:
+        """Advance to the round and the token count of other peers, in place of taking steps."""
+        state = self._state
+        rounds = round - state.round
+        state.tokens = self._began_tokens = max(state.tokens, tokens)
+        if rounds > 0:
+            state.round = round
+            self._round_s = self._run.round_seconds or self.elapsed_s / rounds
+            self.begin_round()
+
     def count_step(self, work: int, min_tokens: int = 0) -> None:
         """Record an inner step, along with an estimate of the work done by the other peers during that step.
 

@@ -31,18 +31,20 @@ def quantize_4bit(values: Tensor) -> Tensor:
     return ((codes + 0.5) * step).flatten(-2)[..., :size]
 
 
-def all_reduce_4bit(updates: Tensor) -> tuple[Tensor, float]:
+def all_reduce_4bit(updates: Tensor, has_server: bool = False) -> tuple[Tensor, float]:
     """Average the updates with a sharded all-reduce whose messages have 4 bits per value (MuLoCo, arXiv:2505.23725).
 
     Each peer owns an equal share of the blocks. In the reduce-scatter, it receives the other peers' quantized values of
-    these blocks. In the all-gather, it sends their quantized mean back. Each value is therefore quantized twice.
+    these blocks. In the all-gather, it sends their quantized mean back. Each value is therefore quantized twice. A
+    parameter server has the upload to return the mean without quantizing it.
 
     Returns:
         The mean that all peers receive, and the size in bytes of one quantized update.
     """
     size = updates.shape[1]
     size_bits = 4 * size + SCALE_BITS * math.ceil(size / BLOCK)
-    return quantize_4bit(quantize_4bit(updates).mean(0)), size_bits / 8
+    mean = quantize_4bit(updates).mean(0)
+    return mean if has_server else quantize_4bit(mean), size_bits / 8
 
 
 def sparsify_2bit(values: Tensor, density: float) -> tuple[Tensor, float]:

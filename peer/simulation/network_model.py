@@ -20,6 +20,7 @@ from typing import Annotated, Any
 import numpy as np
 from pydantic import Field
 
+from peer.core.access import MAX_AUXILIARIES
 from peer.errors import ConfigError
 from peer.system import toml
 
@@ -36,6 +37,7 @@ class _Group:
     latency_ms: Annotated[float, Field(ge=0, le=60_000)] = 0.0
     speed: Annotated[float, Field(ge=1e-3, le=1e3)] = 1.0
     upload: Annotated[float, Field(ge=1e-3, le=1e6)] = 1.0
+    auxiliary: bool = False
 
     def link(self, step_s: float) -> Link:
         """Return the link of each peer in this group, given the duration of a step at a speed of 1."""
@@ -69,9 +71,10 @@ class Link:
 
 @dataclass(frozen=True)
 class Links:
-    """The network links of all virtual peers."""
+    """The network links of the virtual peers that train, and those of the auxiliary peers."""
 
     peers: tuple[Link, ...]
+    auxiliaries: tuple[Link, ...] = ()
 
     @classmethod
     def ideal(cls, peers: int) -> Links:
@@ -82,7 +85,8 @@ class Links:
     def load(cls, source: Path | dict[str, Any], peers: int) -> Links:
         """Load links from a TOML file or parsed table that contains `step_s` and a list of [[peers]] groups.
 
-        The list of groups is repeated or truncated to match the number of peers.
+        The list of groups is repeated or truncated to match the number of peers. Groups with ``auxiliary = true`` are
+        added to these.
 
         Raises:
             ConfigError: If the file cannot be read or its contents are invalid.
@@ -92,15 +96,20 @@ class Links:
             file = toml.validate(_File, toml.parse(text) if isinstance(source, Path) else source)
         except ConfigError as error:
             raise ConfigError(f"links '{source}': {error}") from error
-        entries = chain.from_iterable(repeat(each.link(file.step_s), each.count) for each in file.peers)
-        return cls(tuple(islice(cycle(entries), peers)))
+        trainers = [each for each in file.peers if not each.auxiliary] or [_Group()]
+        entries = chain.from_iterable(repeat(each.link(file.step_s), each.count) for each in trainers)
+        auxiliaries = [each.link(file.step_s) for each in file.peers if each.auxiliary for _ in range(each.count)]
+        if len(auxiliaries) > MAX_AUXILIARIES:
+            raise ConfigError(f"links '{source}': a run can have at most {MAX_AUXILIARIES} auxiliary peers")
+        return cls(tuple(islice(cycle(entries), peers)), tuple(auxiliaries))
 
     def with_upload(self, up_mbit: float) -> Links:
         """Return a copy in which each peer with an unlimited upload bandwidth has its multiple of the given one."""
-        limited = [replace(each, up_mbit=each.upload * up_mbit) for each in self.peers]
-        return Links(
-            tuple(new if math.isinf(old.up_mbit) else old for old, new in zip(self.peers, limited, strict=True))
-        )
+
+        def limit(link: Link) -> Link:
+            return replace(link, up_mbit=link.upload * up_mbit) if math.isinf(link.up_mbit) else link
+
+        return Links(tuple(map(limit, self.peers)), tuple(map(limit, self.auxiliaries)))
 
     def round_s(self, steps: int) -> float:
         """Return the duration of `steps` inner steps on the peer with the median speed."""
@@ -126,6 +135,15 @@ class Links:
             return 0.0
         ring = zip(members, [*members[1:], members[0]], strict=True)
         return 2 * (n - 1) * max(self.transfer_s(source, target, size_bytes / n) for source, target in ring)
+
+    def parameter_server_s(self, members: Sequence[int], up_bytes: float, down_bytes: float) -> float:
+        """Return the time in which `members` send their updates to the auxiliary peers and receive the result."""
+        links = [self.peers[each] for each in members]
+        servers = self.auxiliaries
+        up_mbit = min(sum(each.down_mbit for each in servers) / len(links), *(each.up_mbit for each in links))
+        down_mbit = min(sum(each.up_mbit for each in servers) / len(links), *(each.down_mbit for each in links))
+        latency_s = max(each.latency_s for each in links) + max(each.latency_s for each in servers)
+        return 2 * latency_s + 8e-6 * (up_bytes / up_mbit + down_bytes / down_mbit)
 
     def _latency_s(self, a: int, b: int) -> float:
         return self.peers[a].latency_s + self.peers[b].latency_s

@@ -11,7 +11,8 @@ weights at the start of the round, and y denotes the weights after the inner ste
     SparseLoCo   g_i = mean(s_j), over all peers             arXiv 2508.15706; no momentum by default
                  e_j ← β e_j + (y_j − x_j) ;   s_j = compress(e_j) ;   e_j ← e_j − s_j
 
-NoLoCo and SparseLoCo are implemented from descriptions of the methods.
+NoLoCo and SparseLoCo are implemented from descriptions of the methods. Methods that average over all peers use the
+auxiliary peers of the links, if there are any, as parameter servers.
 """
 
 from __future__ import annotations
@@ -185,7 +186,7 @@ class Synchronous:
             mean, size_bytes = sparseloco_update(self._config, outers, updates)
             self._all_gather(peers, size_bytes)
         elif self._algorithm == "diloco-4bit":
-            mean, size_bytes = all_reduce_4bit(updates)
+            mean, size_bytes = all_reduce_4bit(updates, has_server=bool(world.links.auxiliaries))
             self._all_reduce(peers, size_bytes)
         else:
             mean = updates.mean(0)
@@ -223,6 +224,9 @@ class Synchronous:
     def _all_reduce(self, peers: Sequence[int], size_bytes: float) -> None:
         """Advance the clock and the traffic counters for one ring all-reduce of `size_bytes`."""
         world = self._world
+        if world.links.auxiliaries:
+            self._use_server(peers, size_bytes)
+            return
         world.now_s += world.links.allreduce_s(peers, size_bytes)
         for peer in peers:
             world.peers[peer].sent_bytes += allreduce_bytes(len(peers), size_bytes)
@@ -230,10 +234,20 @@ class Synchronous:
     def _all_gather(self, peers: Sequence[int], size_bytes: float) -> None:
         """Advance the clock and the traffic counters for delivering each peer's message to all other peers."""
         world = self._world
+        if world.links.auxiliaries:
+            self._use_server(peers, size_bytes)
+            return
         # An all-gather is the second half of an all-reduce of the concatenated messages.
         world.now_s += world.links.allreduce_s(peers, len(peers) * size_bytes) / 2
         for peer in peers:
             world.peers[peer].sent_bytes += (len(peers) - 1) * size_bytes
+
+    def _use_server(self, peers: Sequence[int], size_bytes: float) -> None:
+        """Account for uploading each peer's message once to a parameter server, which returns 16 bits per value."""
+        world = self._world
+        world.now_s += world.links.parameter_server_s(peers, size_bytes, world.model_bytes / 2)
+        for peer in peers:
+            world.peers[peer].sent_bytes += size_bytes
 
 
 def sparseloco_update(

@@ -22,19 +22,26 @@ from statistics import fmean
 from tempfile import TemporaryDirectory
 from typing import TypeVar
 
+from peer.auxiliary import mix
 from peer.averaging.averager import Averager
+from peer.core.access import AccessList
+from peer.core.amendment import Amendment
 from peer.core.state import copy_tensors
+from peer.identity import Identity
 from peer.lm.data.sampler import heldout_batches
 from peer.lm.evaluation import mean_loss
+from peer.membership.amendment_store import AmendmentStore
+from peer.membership.organizer import sign_and_save
 from peer.monitoring.events import EventRecord
 from peer.optimizer import Optimizer
 from peer.replica.replica import Replica
 from peer.replica.save_schedule import SaveSchedule
 from peer.replica.validator import EvalFn
 from peer.simulation.memory_network import Connection, MemoryHub, MemoryNetwork
-from peer.simulation.network_model import Change
+from peer.simulation.network_model import Change, Link
 from peer.simulation.virtual_peers import VirtualPeer, World
 from peer.simulation.virtual_runtime import VirtualProcess, VirtualRunner
+from peer.storage.home import Home
 from peer.swarm.config import SwarmConfig
 from peer.swarm.swarm import Swarm
 from peer.system import runtime
@@ -44,6 +51,8 @@ T = TypeVar("T")
 VALIDATION_TOKENS = 1024
 """Size of the validation set that each peer uses for its own decisions."""
 
+_ORGANIZER = Identity(bytes(32))
+
 
 class VirtualSwarm:
     """Starts and stops the peers, and advances their clock. No peer runs until the clock is first advanced.
@@ -51,7 +60,9 @@ class VirtualSwarm:
     Call `close` afterwards, which stops the remaining peers and deletes their home directories.
 
     Attributes:
-        peers: The peers, in the order of `World.peers`.
+        run: The definition of the run. It has an organizer only if there are auxiliary peers to appoint.
+        peers: The peers that train, in the order of `World.peers`.
+        auxiliaries: The auxiliary peers. They are online from the start until the others have left.
         round: The highest round that a peer has completed.
     """
 
@@ -63,11 +74,20 @@ class VirtualSwarm:
         self._stepping: list[VirtualPeer] = []
         self._changed = asyncio.Event()
         self._running: list[asyncio.Future[None]] = []
+        self._mixing: list[asyncio.Future[None]] = []
         self._resources = ExitStack()
         folder = Path(self._resources.enter_context(TemporaryDirectory(prefix="peer-simulate-")))
         self._resources.enter_context(_quiet_logging())
         self._runner = self._resources.enter_context(VirtualRunner(world.run.seed))
+        self.run = replace(world.run.unsigned(), peers=None)
+        if world.links.auxiliaries:
+            self.run = self.run.sign(_ORGANIZER)
         self.peers = [SwarmPeer(self, index, folder / str(index)) for index in range(len(world.peers))]
+        self.auxiliaries = [
+            AuxiliaryPeer(self, link, folder / f"auxiliary-{index}")
+            for index, link in enumerate(world.links.auxiliaries)
+        ]
+        self._appoint_auxiliaries()
         self._churn = self.create_process("churn").start_task(self._follow_churn())
 
     @property
@@ -100,7 +120,7 @@ class VirtualSwarm:
         """Stop all peers, and release the resources of the simulation."""
         with self._resources:
             self._churn.cancel()
-            for peer in self.peers:
+            for peer in (*self.peers, *self.auxiliaries):
                 peer.stop()
             self._runner.run(self._wait_for_exit())
 
@@ -129,6 +149,14 @@ class VirtualSwarm:
 
     # ------------------------------------------------------------------
 
+    def _appoint_auxiliaries(self) -> None:
+        """Put the organizer's amendment into every home."""
+        if addresses := {each.network.peer_id: each.network.addresses[0] for each in self.auxiliaries}:
+            for peer in (*self.peers, *self.auxiliaries):
+                peer.home.create()
+                store = AmendmentStore(self.run, peer.home.amendment(self.run.run_id))
+                sign_and_save(store, Amendment(1, AccessList(auxiliaries=addresses)), _ORGANIZER)
+
     @property
     def _has_ended(self) -> bool:
         return self.round > 0 and not self._running
@@ -146,11 +174,14 @@ class VirtualSwarm:
             for thread in [each for each in self._running if each.done()]:
                 self._running.remove(thread)
                 thread.result()
+            for thread in filter(asyncio.Future.done, self._mixing):
+                thread.result()
 
     async def _wait_for_exit(self) -> None:
-        await asyncio.gather(*self._running)
+        await asyncio.gather(*self._running, *self._mixing)
 
     async def _follow_churn(self) -> None:
+        self._mixing += [each.start() for each in self.auxiliaries]
         initial = [Change(0.0, index, True) for index in self.world.present]
         for change in (*initial, *self.world.presence.between(0.0, math.inf)):
             if change.at_s > runtime.monotonic():
@@ -162,33 +193,85 @@ class VirtualSwarm:
                 self.peers[change.peer].stop()
 
 
-class SwarmPeer:
+class _Machine:
+    """A peer's home, network and main thread.
+
+    Attributes:
+        network: The peer's network. It can be replaced while the peer is offline.
+        event_hooks: Functions that receive each record of the peer's event log.
+    """
+
+    def __init__(self, simulation: VirtualSwarm, peer_id: str, link: Link, home: Path) -> None:
+        connection = Connection(1e6 * link.up_mbit, 1e6 * link.down_mbit, link.latency_s)
+        self.home = Home(home)
+        self.network = MemoryNetwork(simulation.hub, peer_id, connection)
+        self.event_hooks: list[Callable[[EventRecord], None]] = []
+        self._run = simulation.run
+        self._thread = simulation.create_process(peer_id).executor("training")
+        self._online: Swarm | None = None
+
+    def stop(self) -> None:
+        """Make the peer save a checkpoint and leave. The step in progress is discarded."""
+        if self._online is not None:
+            self._online.stop()
+        self._online = None
+
+    def _start(self, script: Callable[[Swarm], None], serve: bool = False) -> asyncio.Future[None]:
+        # The exchanges of a tiny model are too short to measure the bandwidth well, so the peer's share is a limit.
+        max_upload = SwarmConfig.share * self.network.connection.up_bits_per_s
+        config = SwarmConfig(max_upload=max_upload, share=1.0) if max_upload < math.inf else SwarmConfig()
+        config = replace(config, serve=serve)
+        self._online = Swarm(
+            self._run, self.home.path, organize=False, config=config, on_event=self._on_event, network=self.network
+        )
+        return asyncio.wrap_future(self._thread.submit(script, self._online))
+
+    def _on_event(self, record: EventRecord) -> None:
+        for hook in self.event_hooks:
+            hook(record)
+
+
+class AuxiliaryPeer(_Machine):
+    """An auxiliary peer, whose CPU is unlimited.
+
+    Attributes:
+        swarm: The peer's latest `peer.Swarm`, if it has been started.
+    """
+
+    def __init__(self, simulation: VirtualSwarm, link: Link, home: Path) -> None:
+        super().__init__(simulation, Identity(simulation.world.random.randbytes(32)).peer_id, link, home)
+        self.swarm: Swarm | None = None
+
+    def start(self) -> asyncio.Future[None]:
+        """Start the peer as soon as its previous run has ended. The result completes when it has left."""
+        return self._start(self._mix, serve=True)
+
+    def _mix(self, swarm: Swarm) -> None:
+        with swarm:
+            self.swarm = swarm
+            mix(swarm)
+
+
+class SwarmPeer(_Machine):
     """The training script of one peer.
 
     Attributes:
         local: The peer's model and data.
-        network: The peer's network. It can be replaced while the peer is offline.
         eval_fn: See `peer.Optimizer`.
         start_hooks: Functions that are called whenever the peer has joined, before its first step.
-        event_hooks: Functions that receive each record of the peer's event log.
     """
 
     def __init__(self, simulation: VirtualSwarm, index: int, home: Path) -> None:
         world = simulation.world
         link = world.links.peers[index]
+        super().__init__(simulation, world.random.randbytes(16).hex(), link, home)
         self.index = index
         self.local = world.peers[index]
-        connection = Connection(1e6 * link.up_mbit, 1e6 * link.down_mbit, link.latency_s)
-        self.network = MemoryNetwork(simulation.hub, world.random.randbytes(16).hex(), connection)
         self.eval_fn: EvalFn | None = _ValidationLoss(world, self.local)
         self.start_hooks: list[Callable[[], None]] = []
-        self.event_hooks: list[Callable[[EventRecord], None]] = [simulation.record_event]
+        self.event_hooks.append(simulation.record_event)
         self._simulation = simulation
-        self._run = replace(world.run.unsigned(), peers=None)
-        self._home = home
         self._step_s = link.step_s
-        self._thread = simulation.create_process(self.network.peer_id).executor("training")
-        self._online: Swarm | None = None
         self._joined: tuple[Swarm, Optimizer] | None = None
 
     @property
@@ -222,19 +305,7 @@ class SwarmPeer:
 
     def start(self) -> asyncio.Future[None]:
         """Run the training script as soon as its previous run has ended. The result completes when the script ends."""
-        # The exchanges of a tiny model are too short to measure the bandwidth well, so the peer's share is a limit.
-        max_upload = SwarmConfig.share * self.network.connection.up_bits_per_s
-        config = SwarmConfig(max_upload=max_upload, share=1.0) if max_upload < math.inf else SwarmConfig()
-        self._online = Swarm(
-            self._run, self._home, organize=False, config=config, on_event=self._on_event, network=self.network
-        )
-        return asyncio.wrap_future(self._thread.submit(self._train, self._online))
-
-    def stop(self) -> None:
-        """Make the peer save a checkpoint and leave. The step in progress is discarded."""
-        if self._online is not None:
-            self._online.stop()
-        self._online = None
+        return self._start(self._train)
 
     def _train(self, swarm: Swarm) -> None:
         run = self._run
@@ -259,10 +330,6 @@ class SwarmPeer:
         assert components is not None
         components.checkpoints.schedule = SaveSchedule(bytes_per_day=0)  # A simulated peer never crashes.
         components.validator.min_cost_s = self._step_s * VALIDATION_TOKENS / self._run.tokens_per_step
-
-    def _on_event(self, record: EventRecord) -> None:
-        for hook in self.event_hooks:
-            hook(record)
 
 
 class _ValidationLoss:

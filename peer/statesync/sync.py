@@ -118,6 +118,11 @@ class StateSync:
         Raises:
             ConfigError: If no peer provides a state.
         """
+        while self._replica.is_auxiliary:  # Nobody would be there to start it again.
+            if await self.catch_up():
+                return
+            self.check_same_model()
+            await asyncio.sleep(SEARCH_PAUSE_S)
         for _ in range(SEARCHES):
             if await self.catch_up():
                 return
@@ -242,13 +247,15 @@ class StateSync:
     def _choose(self, voters: Sequence[Member], groups: Sequence[Group]) -> _Choice | None:
         """Return the first model that has holders whose state has not just been rejected.
 
-        The donor of an incomplete download is listed first, and donors that have been rejected before are listed last.
+        The donor of an incomplete download is listed first, and then the auxiliary peers. Donors that have been
+        rejected before are listed last.
         """
         for group in groups:
             backoff = self._backoff_of(group.summary)
             holders = [each for each in voters if each.peer_id in group.holders]
             if ready := [each for each in holders if not backoff.is_resting(each.peer_id, runtime.monotonic())]:
                 donors = rank_donors(ready, self._members.peer_id, self._run.exchange.max_lag)
+                donors.sort(key=lambda each: not self._members.is_auxiliary(each.peer_id))
                 donors.sort(key=lambda each: (backoff.count(each.peer_id), each.peer_id != self.fetcher.donor))
                 return _Choice(group.summary, holders, donors)
         return None

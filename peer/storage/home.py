@@ -90,6 +90,7 @@ class Home:
         self.address = self.path / "address"
         self.organizer_key = self.path / "organizer.key"
         self.rollback = self.path / "rollback"
+        self.shapes = self.path / "shapes"  # see `peer.statesync.model_shapes`
         self.download = self.path / "state.part"
         self._lock: os.stat_result | None = None
 

@@ -239,7 +239,8 @@ class Ending:
         """Return the voters that are online and whose rounds are close enough for averaging."""
         own = self._replica.status.round
         near = [each for each in self._members.live_voters if self._replica.limits.are_near(own, each.round)]
-        return [each for each in near if is_fresh(each, self._members.now())]
+        online = [each for each in near if is_fresh(each, self._members.now())]
+        return [each for each in online if not self._members.is_auxiliary(each.peer_id)]
 
     def _record_progress(self, partners: list[Member], max_round: int) -> bool:
         """Return whether a partner has appeared or completed a round. Each round counts once, which bounds the wait."""

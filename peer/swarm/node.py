@@ -16,13 +16,16 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import math
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
+from statistics import median
+from typing import Any, TypeVar
 
 import torch
 
@@ -38,11 +41,12 @@ from peer.membership.member_list import MemberList
 from peer.membership.organizer import correct_start, is_organizer
 from peer.membership.shards import choose_shard, resolve_conflict
 from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Alarm, Amended, Pause, Resume, Start, Stop, TaskInfo
+from peer.monitoring.events import Alarm, Amended, Pause, Resume, Round, Start, Stop, TaskInfo
 from peer.net.addresses import location_of
 from peer.net.base import Network
 from peer.net.join_link import JoinLink
 from peer.optim.outer import reset_to_anchor
+from peer.replica.replica import RoundStats
 from peer.replica.validator import Validator
 from peer.run import Run
 from peer.statesync.run_config import MAX_POLL_S, QUIET_ATTEMPTS
@@ -69,6 +73,8 @@ BOOTSTRAP_TIMEOUT_S = 30.0
 
 MAX_SHARD_CHANGES = 4
 """Limit between two pauses. A change restarts reading, so false claims could make this peer repeat its data."""
+
+T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -169,6 +175,8 @@ class Node:
             ConfigError: If no usable state is found, or if the model does not match the checkpoint or the other peers.
         """
         replica = self._parts.replica
+        if self.members.is_auxiliary(self.members.peer_id) and not replica.is_auxiliary:
+            raise ConfigError("this link appoints an auxiliary peer, which does not train; run: peer auxiliary LINK")
         with activity("joining the swarm"):
             if checkpoint.newest(self.home.path) is None:
                 await self._reach_bootstrap()
@@ -181,7 +189,7 @@ class Node:
             if not (is_resumed or has_caught_up) and self.home.joined.exists():
                 has_caught_up = await self._wait_for_history()
         if not is_resumed:
-            shard = choose_shard(self.members.peer_id, self.run.shards, {each.shard for each in self.members.live})
+            shard = choose_shard(self.members.peer_id, self.run.shards, {each.shard for each in self.members.trainers})
             await replica.queue.run(lambda _: replica.set_shard(shard))
         if self.config.rounds:
             self._last_round = replica.status.round + self.config.rounds
@@ -230,7 +238,8 @@ class Node:
             if not replica.status.is_done:  # The peer was asked to train only some of the rounds.
                 return True
             await self._finish()
-            if replica.status.is_final and self.config.serve and not replica.status.has_loop_ended:
+            has_caller = replica.status.has_loop_ended and not replica.is_auxiliary  # which waits for the model
+            if replica.status.is_final and self.config.serve and not has_caller:
                 await self._serve()
             if replica.status.is_final:
                 return True
@@ -427,7 +436,8 @@ class Node:
     @property
     def link(self) -> JoinLink:
         """The join link with the addresses of this peer and its bootstrap node, and with the secret if it is shared."""
-        link = self.run.link().via([*self.config.bootstrap[:1], *self.members.network.bootstraps[:1]])
+        auxiliaries = self._access.auxiliary_addresses[:1]
+        link = self.run.link().via([*auxiliaries, *self.config.bootstrap[:1], *self.members.network.bootstraps[:1]])
         return link if self._may_share_link else replace(link, secret="")
 
     async def open(self) -> None:
@@ -440,6 +450,13 @@ class Node:
             self._check_thread()
             runtime.wait(self._connected)
         return self.link
+
+    def ask_members(self, ask: Callable[[MemberList], Coroutine[Any, Any, T]]) -> T | None:
+        """Block until `ask` has returned on the event loop, once the network is up. Returns None if the peer stops."""
+        self.wait_for_link()
+        if self._stopped.done():
+            return None
+        return runtime.wait(asyncio.run_coroutine_threadsafe(run_until(self.stopping, ask(self.members)), self._loop))
 
     def attach(self, validator: Validator) -> Components:
         """Hand the node the replica that `validator` holds, and block until the replica has its initial state.
@@ -516,6 +533,40 @@ class Node:
         if error is None:
             self._stopped.result()
 
+    def log_round(self, stats: RoundStats) -> None:
+        """Log the round that the replica has just completed. Call this method on the training thread."""
+        replica = self._parts.replica
+        averager = self._parts.averager
+        members = self.members
+        info = self.info
+        losses = [member.claims.loss for member in members.live if member.claims.loss is not None]
+        event = Round(
+            round=replica.clock.round,
+            rounds=replica.clock.expected_rounds,
+            peers=members.count,
+            others_loss=median(losses) if losses else None,
+            stall_s=averager.take_stall_s(),
+            gain=replica.outer.gain,
+            lr_scale=replica.outer.swarm_lr_scale,
+            max_step_scale=replica.outer.max_step_scale,
+            target_divergence=replica.outer.target_divergence,
+            sweep_s=replica.sweep_s if members.count and replica.sweep_s < math.inf else None,
+            sent_bits_per_s=8 * averager.take_sent_bytes() / max(stats.seconds, 1e-6),
+            allowance_bits_per_s=averager.pacer.allowance,
+            work_share=replica.work_share,
+            swarm_tokens=replica.state.tokens,
+            epoch=info.epoch(replica.state.tokens),
+            micro_batch=info.micro_batch,
+            data_wait_s=info.data_wait_s,
+            bad_rows=info.bad_rows,
+            relayed_bytes=members.network.relayed_bytes,
+            **(asdict(forecast) if (forecast := replica.forecast) else {}),
+            **asdict(stats),
+            **asdict(averager.counts),
+        )
+        self.events.write(event)
+        info.data_wait_s = 0.0
+
     def _check_thread(self) -> None:
         if runtime.current().thread_id() == self._loop_thread:
             raise ConfigError("this would block the swarm's event loop; train in a thread, or use a plain `with`")
@@ -564,6 +615,7 @@ class Node:
             replica = self._parts.replica
             replica.queue.send("amendment", partial(replica.amend, amendment))
             self._parts.averager.abandon_refused()
+            self.members.network.add_bootstraps(amendment.access.auxiliary_addresses)
             rounds = self.run.expected_rounds(amendment, replica.status.round, replica.status.tokens)
             detail = amendment.describe(self.run.rounds, self.run.tokens)
             self.events.write(Amended(amendment.version, rounds, detail, self._shared_link))
@@ -573,7 +625,7 @@ class Node:
         members = self.members
         if not (members.knows_all or 2 * members.count < self.run.shards):
             return None
-        shards = {member.peer_id: member.shard for member in members.live}
+        shards = {member.peer_id: member.shard for member in members.trainers}
         return resolve_conflict(members.peer_id, self._parts.replica.status.shard, self.run.shards, shards)
 
     # ------------------------------------------------------------------ what other peers see
@@ -584,7 +636,8 @@ class Node:
 
     def _count_missing_peers(self) -> int:
         status = self._parts.replica.status
-        if status.tokens or status.is_done or any(each.summary.tokens for each in self.members.live):
+        has_begun = status.tokens or status.is_done or any(each.summary.tokens for each in self.members.live)
+        if has_begun or self._parts.replica.is_auxiliary:
             return 0
         return max(0, (self.config.peers or self.run.peers or 1) - 1 - self.members.count)
 
@@ -684,6 +737,7 @@ class Node:
             max_upload=config.max_upload,
             max_download=config.max_download,
             quota=config.quota,
+            is_auxiliary=replica.is_auxiliary,
         )
         self.events.write(self._start)
 

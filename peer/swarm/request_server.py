@@ -11,7 +11,7 @@ from peer.membership.member_list import MemberList
 from peer.monitoring.error_alarm import ErrorAlarm
 from peer.monitoring.event_log import EventLog
 from peer.net.base import IncomingStream, refuse, wait_for_event
-from peer.net.limits import FIRST_MESSAGE_TIMEOUT_S, MAX_SILENT_STREAMS, ConnectionLimiter
+from peer.net.limits import FIRST_MESSAGE_TIMEOUT_S, MAX_AUXILIARY_STREAMS, MAX_SILENT_STREAMS, ConnectionLimiter
 from peer.run import Run
 from peer.statesync.run_config import RunConfigServer
 from peer.swarm.components import Components
@@ -45,6 +45,8 @@ class RequestServer:
     def attach(self, components: Components) -> None:
         """Begin to answer requests. Until then, callers wait for up to `FIRST_MESSAGE_TIMEOUT_S`."""
         self._components = components
+        if components.replica.is_auxiliary:
+            self._limiter = ConnectionLimiter(MAX_AUXILIARY_STREAMS)
         self._attached.set()
 
     async def serve(self, stream: IncomingStream) -> None:

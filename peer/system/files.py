@@ -6,6 +6,7 @@ import errno
 import fcntl
 import os
 import re
+import resource
 import shutil
 import tempfile
 import time
@@ -33,6 +34,9 @@ MAX_LEVELS = 32
 
 MAX_BITS = 128
 """Maximum bit length of an integer. This limit ensures that integers can be converted to float without overflow."""
+
+MAX_OPEN_FILES = 8192
+"""Each connection needs a file descriptor, and the default limit is often 1024 or 256."""
 
 
 def expand_user(path: str | Path) -> Path:
@@ -199,3 +203,11 @@ def _open_folder(path: Path) -> Iterator[int]:
         yield descriptor
     finally:
         os.close(descriptor)
+
+
+def raise_file_limit() -> None:
+    """Allow this process `MAX_OPEN_FILES` open files, or as many as the system permits."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limit = MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, MAX_OPEN_FILES)
+    if soft != resource.RLIM_INFINITY and soft < limit:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
-from statistics import fmean
 
 from peer.core.liveness import LIFE_S, is_fresh
 from peer.core.member import Claims, Member
@@ -52,6 +51,8 @@ def describe_activity(status: Status) -> tuple[str, str]:
     if not status.running:
         return _describe_end(status, home)
     others = other_peers(status.peers)
+    if status.is_auxiliary and status.state in TRAINING_STATES:
+        return _describe_auxiliary(status), ""
     stalled = "It is loading, evaluating, saving, waiting for data, or hung. If this persists, restart the peer."
     return {
         "starting": ("Loading the model, and downloading the latest state from other peers.", ""),
@@ -72,6 +73,14 @@ def describe_activity(status: Status) -> tuple[str, str]:
     }.get(status.state, ("", ""))
 
 
+def _describe_auxiliary(status: Status) -> str:
+    if status.state == "alone":
+        return "An auxiliary peer, keeping the model until members come online."
+    if status.state == "training":
+        return "An auxiliary peer, averaging with the members."
+    return "An auxiliary peer, but no member is exchanging with it. Check that both of its TCP ports are open."
+
+
 def _describe_end(status: Status, home: str) -> tuple[str, str]:
     if status.stopped and status.stopped.reason == "error":
         return f"The peer exited with an error: {status.stopped.detail}", ""
@@ -84,6 +93,8 @@ def _describe_end(status: Status, home: str) -> tuple[str, str]:
             return "All rounds are done. List the checkpoints with:", f"peer checkpoints{home}"
         return "All rounds are done. Export the model for transformers with:", f"peer export OUT{home}"
     why = "The peer was asked to stop." if status.stopped else "The peer was killed, or its machine was shut down."
+    if status.is_auxiliary:
+        return f"{why} Start it with:", f"peer auxiliary LINK{home}"
     if not status.has_checkpoint:
         plan = "continue its download of" if status.has_download else "ask for"
         why += f" It has no checkpoint, so it will {plan} the model from other peers."
@@ -141,7 +152,7 @@ def _training_lines(status: Status) -> Iterator[tuple[str, str]]:
     if last := status.validation:
         best = f"best {last.best_loss:.4f} at round {last.best_round}"
         yield "validation", f"loss {last.loss:.4f} at round {last.round}, {best}"
-    if round_s := status.round_s:
+    if (round_s := status.round_s) and not status.is_auxiliary:
         waits = f"waited {status.stall_s / round_s:.1%} for exchanges, {status.data_wait_s / round_s:.1%} for data"
         speed = f"{throughput(status.round_tokens / round_s)} {status.unit}/s, {round_s:.3g} s per round, {waits}"
         yield "speed" if status.state in TRAINING_STATES else "last speed", speed
@@ -185,6 +196,8 @@ def other_peers(count: int) -> str:
 def _loss(status: Status) -> str:
     if status.loss is not None:
         return f"{status.loss:.4f}"
+    if status.is_auxiliary:
+        return "not measured by an auxiliary peer"
     if status.is_library and status.round_s:
         return "not reported (pass loss= to Optimizer.step)"
     return "unknown until a round completes" if status.round_s is None else "not finite: training has diverged"
@@ -286,7 +299,7 @@ def peer_rows(known: PeerList, now_s: float, own: Status | None = None) -> list[
 def tokens_per_s(known: PeerList, now_s: float) -> float:
     """Estimate the swarm's total throughput at Unix time `now_s` from the recent reports of the known peers."""
     speeds = [(_is_current(member, known, now_s) and member.claims.tokens_per_s) or 0.0 for member in known.peers]
-    return known.count * fmean(speeds) if speeds else 0.0
+    return known.count * sum(speeds) / max(1, len(speeds) - known.auxiliaries)
 
 
 def _is_current(member: Member, known: PeerList, now_s: float) -> bool:

@@ -99,7 +99,7 @@ class HomePage:
             "divergence": reader.divergence.points,
             "apart": dict(details).get("divergence", ""),
             "prompt": SAMPLE_PROMPT,
-            "samples": None if status.is_library else self._samples.all,
+            "samples": None if status.is_library or status.is_auxiliary else self._samples.all,
             "peers": _table(status.unit, peer_rows(known, time.time(), status)),
             "credits": _credits(status.unit, known),
             "details": details,
@@ -109,8 +109,9 @@ class HomePage:
         """Generate samples periodically until cancelled."""
         while True:
             with suppress(ConfigError):  # raised if no peer has trained in this home yet
-                if not self.home.is_library:
-                    await self._samples.update(self._reader.read().checkpoint_round)
+                status = self._reader.read()
+                if not (status.is_library or status.is_auxiliary):
+                    await self._samples.update(status.checkpoint_round)
             await asyncio.sleep(REFRESH_S)
 
 
@@ -156,7 +157,7 @@ class RunPage:
         while True:
             await members.refresh_amendment()
             found = await members.refresh()
-            known = PeerList(members.now(), members.count, tuple(found), members.credits)
+            known = PeerList(members.now(), members.count, tuple(found), members.credits, len(members.auxiliaries))
             self._figures = {"name": run.name, **self._summarize(known, run.unit, members.expected_rounds)}
             await asyncio.sleep(REFRESH_S)
 

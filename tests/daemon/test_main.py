@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from peer.daemon.daemon import MAX_OPEN_FILES, _raise_file_limit
 from peer.daemon.startup import _check_link
 from peer.errors import ConfigError
 from peer.identity import Identity
@@ -18,6 +17,7 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import tokenizer
 from peer.net.join_link import JoinLink
 from peer.storage.home import Home
+from peer.system.files import MAX_OPEN_FILES, raise_file_limit
 
 NANO = Manifest.preset("gpt-nano")
 
@@ -71,7 +71,7 @@ def test_open_file_limit_is_raised() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (256, hard))
-        _raise_file_limit()
+        raise_file_limit()
         allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         assert allowed == (MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, MAX_OPEN_FILES))
     finally:

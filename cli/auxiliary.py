@@ -1,0 +1,45 @@
+"""peer auxiliary: carry a run's averaging on a server with a public address."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import click
+
+from peer.daemon.config import Config
+from peer.system.progress import activity, loading_torch
+from peer.system.signals import exit_process
+
+from .help import Command, examples, link_argument, settings
+from .join import Printer
+from .main import print_messages
+
+
+@click.command(
+    name="auxiliary",
+    cls=Command,
+    short_help="Speed up a run from a server with a fast connection.",
+    epilog=examples("peer auxiliary peerloom:3vQB7B6MrGQZaxCuFg4oh... --quota 20TB"),
+)
+@link_argument
+@settings("port", "listen", "max_upload", "max_download", "max_disk", "quota", "home", "web", "metrics", "json")
+@activity("preparing to average")
+def command(**flags: Any) -> None:
+    """Run an auxiliary peer, which averages with all members but does not train, until interrupted.
+
+    LINK is printed by the organizer's `peer run appoint`, and contains this server's address and ports. The server
+    needs no GPU, no data and no model code. It is also the run's bootstrap node and relay, keeps the model while all
+    members are offline, and serves it after the run has ended. If its connection is slower than 1 Gbit/s, set
+    --max-upload.
+    """
+    config = Config.load(flags)
+    if config.link is None:
+        raise click.UsageError("Specify the LINK that the organizer gets from: peer run appoint THIS-SERVER'S-ADDRESS")
+    printer = Printer(sys.stdout)
+    print_messages(Printer(sys.stderr).print if config.json else printer.print)
+    with loading_torch():
+        from peer.daemon.auxiliary import main
+
+    stop = main(config.link, config, printer.json if config.json else printer.event)
+    exit_process(0 if stop is None or stop.saved else 1)

@@ -1,0 +1,111 @@
+"""The main loop of an auxiliary peer, which takes the place of a training script and its `peer.Optimizer`.
+
+An auxiliary peer is an ordinary member with the same life cycle. What differs is its replica
+(`peer.replica.auxiliary`) and the way in which it answers offers (`peer.averaging.admission`).
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+
+from google.protobuf.message import DecodeError
+
+from peer.errors import ConfigError
+from peer.identity import Identity
+from peer.net.addresses import format_address
+from peer.net.base import Network
+from peer.net.client import refuse_stream
+from peer.net.join_link import JoinLink
+from peer.net.network import InternetNetwork
+from peer.replica.auxiliary import AuxiliaryReplica
+from peer.replica.validator import Validator
+from peer.statesync.model_shapes import allocate_state, fetch_shapes
+from peer.storage import checkpoint
+from peer.storage.home import Home
+from peer.swarm.config import SwarmConfig
+from peer.swarm.node import Node
+from peer.swarm.swarm import Swarm
+from peer.system import files
+from peer.wire.peer_pb2 import StateHeader
+
+logger = logging.getLogger(__name__)
+
+
+def mix(swarm: Swarm, max_jobs: float = math.inf) -> None:
+    """Serve as the auxiliary peer of an open swarm, and block until it has left.
+
+    Args:
+        swarm: A swarm with ``serve=True`` and the identity that the organizer has appointed.
+        max_jobs: See `AuxiliaryReplica`.
+
+    Raises:
+        PeerError: If the model does not fit this machine, or if the peer has failed.
+    """
+    node = swarm.node
+    if (shapes := _find_shapes(node)) is None:
+        return
+    replica = AuxiliaryReplica(swarm.run, allocate_state(shapes), max_jobs)
+    swarm.info.parameters = sum(
+        each.numel() for each in (*replica.state.weights.values(), *replica.state.fixed.values())
+    )
+    checkpoints = node.attach(Validator(replica, None, node.events.write)).checkpoints
+    while not node.has_left:
+        replica.queue.serve_until(lambda: replica.has_new_round or node.has_left)
+        with replica.queue.owner:
+            if not node.has_left:
+                node.log_round(replica.end_round())
+                if checkpoints.is_due and replica.weights_status == "trained":
+                    checkpoints.save_in_background(replica.capture())
+    node.wait_for_turn()
+
+
+def _find_shapes(node: Node) -> StateHeader | None:
+    """Return the model's tensors, or None if the peer has been stopped. A checkpoint proves the saved ones right."""
+    home = node.home
+    if checkpoint.newest(home.path) is not None:
+        with suppress(OSError, DecodeError):
+            return StateHeader.FromString(home.shapes.read_bytes())
+    if (shapes := node.ask_members(fetch_shapes)) is not None:
+        with home.checked_access():
+            files.write_atomically(home.shapes, shapes.SerializeToString())
+    return shapes
+
+
+@asynccontextmanager
+async def listen(link: JoinLink, config: SwarmConfig, home: Home) -> AsyncIterator[Network]:
+    """Run the DHT node and the relay of an appointment. Members behind NAT need them to send the run's definition.
+
+    Raises:
+        ConfigError: If the link is no appointment, if the home belongs to another peer, or if a port is in use.
+    """
+    identity = link.identity
+    if identity is None or (address := link.appointment) is None:
+        raise ConfigError(
+            "this link does not appoint an auxiliary peer; ask the organizer to run: peer run appoint HOST"
+        )
+    home.create()
+    if not home.identity_key.exists():
+        identity.save(home.identity_key)
+    elif Identity.load(home.path).peer_id != identity.peer_id:
+        raise ConfigError(f"home '{home.path}' belongs to another peer; select a new folder with --home")
+    endpoint = replace(
+        config.endpoint,
+        port=config.port or address.port,
+        announce=format_address(address.host, address.port),
+        dht_first=True,
+        lan=False,
+        port_mapping=False,
+        secret=link.secret,
+    )
+    with home.lock(link.run_id, identity.peer_id):
+        network = InternetNetwork(identity, home.path, endpoint, config.rate_limits)
+        await network.start(refuse_stream)
+        logger.info(f"members must be able to reach TCP ports {address.port} and {address.port + 1} of {address.host}")
+        try:
+            yield network
+        finally:
+            await network.close()

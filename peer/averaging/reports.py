@@ -1,0 +1,74 @@
+"""What members tell an auxiliary peer in their offers, and what it concludes from that.
+
+An auxiliary peer takes no steps and has no gradients. It takes its round and its outer settings from the median member,
+and learns from the members' own scores (see `peer.averaging.trust`) whose deltas are harmful.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from statistics import median_low
+from typing import NamedTuple
+
+from peer.averaging.neighbors import DEGREE
+from peer.core.summary import StateSummary
+from peer.wire.peer_pb2 import Offer
+
+MAX_GAIN = 100.0
+MIN_LAG_S, MAX_LAG_S = 1e-3, 1e9
+
+CONFLICT_SHARE = 1 / 3
+MIN_CONFLICTS = 2
+"""A member is declined if it is in conflict with this share of a peer's neighbors, and with at least this many."""
+
+
+class Report(NamedTuple):
+    """A member's progress, its outer settings, and the ids of the partners that it accuses of harmful deltas."""
+
+    round: int
+    tokens: int
+    is_done: bool
+    gain: float
+    lag_s: float
+    accused: frozenset[str] = frozenset()
+
+    @classmethod
+    def of(cls, offer: Offer, summary: StateSummary) -> Report:
+        """Return the report in an offer, with all values within bounds."""
+        gain = min(offer.gain, MAX_GAIN) if offer.gain > 1 else 1.0
+        lag_s = min(offer.lag_s, MAX_LAG_S) if offer.lag_s > MIN_LAG_S else MIN_LAG_S
+        accused = frozenset(each[:32] for each in offer.accused[:DEGREE])
+        return cls(summary.round, summary.tokens, summary.is_done, gain, lag_s, accused)
+
+
+def median_report(reports: Sequence[Report]) -> Report:
+    """Return the median of each value. A minority cannot move it beyond those of the other members."""
+    return Report(*map(median_low, zip(*(each[:-1] for each in reports), strict=True)))
+
+
+def find_suspects(accusations: Mapping[str, Collection[str]], members: int) -> set[str]:
+    """Return the few members whose removal settles most conflicts, as in a greedy vertex cover.
+
+    An accusation shows only that one of two members is at fault, so it counts against both. A member that slanders many
+    others thus removes itself first. A suspect is declined and goes on by gossip, so a false suspicion costs it no more
+    than the absence of the auxiliary peer would.
+
+    Args:
+        accusations: For each member, the ids of the partners that it accuses.
+        members: Number of members.
+    """
+    conflicts = defaultdict[str, set[str]](set)
+    for accuser, accused in accusations.items():
+        for other in accused:
+            conflicts[accuser].add(other)
+            conflicts[other].add(accuser)
+    min_conflicts = max(MIN_CONFLICTS, math.ceil(CONFLICT_SHARE * min(DEGREE, members - 1)))
+    suspects: set[str] = set()
+    while conflicts:
+        worst = max(sorted(conflicts), key=lambda name: len(conflicts[name] - suspects))
+        if len(conflicts.pop(worst) - suspects) < min_conflicts:
+            break
+        suspects.add(worst)
+    return suspects
