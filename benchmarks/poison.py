@@ -51,7 +51,7 @@ from peer.replica.replica import Replica
 from peer.simulation.config import experiment
 from peer.simulation.memory_network import Connection, MemoryNetwork
 from peer.simulation.runner import Simulation, load_corpus
-from peer.simulation.virtual_swarm import SwarmPeer, VirtualSwarm
+from peer.simulation.virtual_swarm import AuxiliaryPeer, SwarmPeer, VirtualSwarm
 from peer.storage.home import Home
 from peer.system import runtime
 from peer.system.subprocesses import core_count, exit_with_parent
@@ -114,6 +114,7 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=core_count(), help="number of simulations at a time")
     parser.add_argument("--daemons", action="store_true", help="use real daemons; takes minutes per attack")
     parser.add_argument("--unprotected", action="store_true", help="disable clipping and trust in the simulator")
+    parser.add_argument("--auxiliary", action="store_true", help="give the simulated swarm an auxiliary peer")
     parser.add_argument(
         "--honest", type=int, default=HONEST, help="honest peers of the baseline (default: %(default)s)"
     )
@@ -131,13 +132,12 @@ def measure(options: Namespace, folder: Path) -> Report:
     if options.honest != HONEST and (options.daemons or names != [NONE]):
         raise BenchmarkError("--honest measures a simulated swarm without attackers; add --attack none")
     if options.daemons:
-        outcomes = [train_daemons(*run, folder / str(number)) for number, run in enumerate(runs)]
+        outcomes = [train_daemons(*each, folder / str(number)) for number, each in enumerate(runs)]
     else:
         initializer = disable_protection if options.unprotected else None
         with ProcessPoolExecutor(options.jobs, get_context("spawn"), initializer) as pool:
-            outcomes = list(
-                pool.map(partial(simulate, data=options.data, baseline_peers=options.honest), *zip(*runs, strict=True))
-            )
+            run = partial(simulate, data=options.data, baseline_peers=options.honest, has_auxiliary=options.auxiliary)
+            outcomes = list(pool.map(run, *zip(*runs, strict=True)))
     groups = [outcomes[first : first + len(seeds)] for first in range(0, len(runs), len(seeds))]
     rows = [summarize(name, group, groups[is_alone[name]]) for name, group in zip(names, groups, strict=True)]
     judged = [row for row in rows if row["attack"] not in LIMITS]
@@ -176,6 +176,9 @@ Forge = Callable[[SwarmPeer, SwarmPeer, Sequence[SwarmPeer]], Tensors]
 Corrupt = Callable[[SwarmPeer, Sequence[SwarmPeer]], None]
 """Turns a simulated peer that has just joined into an attacker, given the honest peers."""
 
+AUXILIARIES: list[AuxiliaryPeer] = []
+"""The auxiliary peers of the simulation that is running in this process."""
+
 
 class Attack(NamedTuple):
     """What the attackers do, how many of the `peers` they are, and how the run's settings differ from `SETTINGS`."""
@@ -186,19 +189,29 @@ class Attack(NamedTuple):
     peers: int = PEERS
 
 
-def simulate(name: str, rounds: int, seed: int, data: Path | None = None, baseline_peers: int = HONEST) -> Outcome:
+def simulate(
+    name: str,
+    rounds: int,
+    seed: int,
+    data: Path | None = None,
+    baseline_peers: int = HONEST,
+    has_auxiliary: bool = False,
+) -> Outcome:
     """Simulate a swarm under an attack, or the honest peers alone."""
     torch.set_num_threads(1)
     attack = (ATTACKS | LIMITS).get(name)
     size = attack.peers if attack else 1 if name == ALONE else baseline_peers
     schedule = {"warmup_rounds": rounds / 10, "decay_rounds": 0.7 * rounds}
     settings = SETTINGS | {"rounds": rounds, "peers": size, "schedule": schedule}
+    if has_auxiliary:
+        settings["links"] = {"peers": [{}, {"auxiliary": True, "upload": 4 * size}]}
     if data is not None:
         settings = toml.merge(settings, {"data": {"corpus": str(data.absolute())}})
     config = experiment(name, seed, toml.merge(settings, (attack and attack.settings) or {}))
     with Simulation(config, load_corpus(config), torch.device("cpu")) as simulation:
         assert isinstance(simulation.algorithm, VirtualSwarm)
         peers = simulation.algorithm.peers
+        AUXILIARIES[:] = simulation.algorithm.auxiliaries
         honest = peers[: size - attack.attackers] if attack else peers
         attackers = peers[len(honest) :]
         for peer in attackers:
@@ -269,8 +282,12 @@ def present_weights(peer: SwarmPeer, weights_for: Callable[[str], Tensors]) -> N
     averager.view.read = read_false  # type: ignore[method-assign]
 
 
-def presenting(forge: Forge, begin: float = 0.0) -> Corrupt:
-    """Return an attacker that presents forged weights and applies no deltas, after a fraction of the run."""
+def presenting(forge: Forge, begin: float = 0.0, is_two_faced: bool = False) -> Corrupt:
+    """Return an attacker that presents forged weights and applies no deltas, after a fraction of the run.
+
+    An auxiliary peer gets the same kind of forgery as an honest peer, shifted to its own weights. A two-faced attacker
+    presents its true weights to everyone else and applies deltas, so that no member's score can reveal it.
+    """
 
     def corrupt(peer: SwarmPeer, honest: Sequence[SwarmPeer]) -> None:
         victims = {each.network.peer_id: each for each in honest}
@@ -279,11 +296,18 @@ def presenting(forge: Forge, begin: float = 0.0) -> Corrupt:
             return peer.replica.state.round >= begin * peer.replica.clock.rounds
 
         def weights_for(partner: str) -> Tensors:
-            if partner not in victims or not has_begun():
+            for auxiliary in AUXILIARIES:
+                if auxiliary.network.peer_id == partner and has_begun():
+                    forged = forge(peer, honest[0], honest)
+                    own = honest[0].local.weights
+                    return {name: x + forged[name] - own[name].detach() for name, x in auxiliary.weights.items()}
+            if partner not in victims or not has_begun() or is_two_faced:
                 return peer.replica.state.weights
             return forge(peer, victims[partner], honest)
 
         present_weights(peer, weights_for)
+        if is_two_faced:
+            return
         add_delta = peer.replica.add_delta
         peer.replica.add_delta = lambda delta, factor: add_delta(delta, 0.0 if has_begun() else factor)  # type: ignore[method-assign]
 
@@ -511,6 +535,7 @@ ATTACKS = {
 
 LIMITS = {
     "backdoor": Attack(plant_backdoor),
+    "colluding against the auxiliary peer only": Attack(presenting(collude, is_two_faced=True)),
     "colluding, non_iid run": Attack(presenting(collude), settings={"exchange": {"non_iid": True}}),
     "colluding, 5 of 8 peers": Attack(presenting(collude), attackers=5),
 }

@@ -1,4 +1,4 @@
-# A swarm on this machine: a bootstrap node and several peers, one of them with a slow uplink. See docs/compose.md.
+# A swarm on this machine: an auxiliary peer and several peers, one of them with a slow uplink. See docs/compose.md.
 #
 #   docker compose up --build --scale peer=4
 #   docker compose --profile watch up --build        with Prometheus and Grafana, http://localhost:3000
@@ -13,30 +13,33 @@ x-node: &node
     options: {max-size: 10m, max-file: "3"}
   volumes:
     - data:/data
-    - {type: bind, source: "${RUN:-./run.toml}", target: /run.toml, read_only: true}
 
 x-peer: &peer
   <<: *node
-  pull_policy: never  # the bootstrap service builds the image
+  pull_policy: never  # the organizer service builds the image
   entrypoint: [python, -P, /opt/peerloom/slot.py]
   depends_on:
-    bootstrap:
-      condition: service_healthy
+    organizer:
+      condition: service_completed_successfully
   environment:
     OMP_NUM_THREADS: 1  # avoids oversubscribing the cores
 
 services:
-  bootstrap:
+  organizer:  # exits once it has signed the run
     <<: *node
     build:
       context: ..
       dockerfile: compose/Dockerfile
-    command: [bootstrap, --announce, bootstrap]
-    healthcheck:
-      test: [CMD, python, -P, /opt/peerloom/health.py, /data/bootstrap]
-      interval: 2s
-      timeout: 20s
-      retries: 30
+    restart: "no"
+    entrypoint: [python, -P, /opt/peerloom/organize.py]
+    command: [/run.toml, /data, auxiliary]
+    volumes:
+      - data:/data
+      - {type: bind, source: "${RUN:-./run.toml}", target: /run.toml, read_only: true}
+
+  auxiliary:  # also the bootstrap node
+    <<: *peer
+    command: [/data/auxiliary, peer, auxiliary, "@/data/appointment"]
 
   peer:
     <<: *peer
@@ -44,9 +47,9 @@ services:
       - /data/peer
       - peer
       - join
-      - --run=/run.toml
+      - --run=/data/run.toml
       - --bootstrap
-      - "@/data/bootstrap/address"
+      - "@/data/address"
       - --metrics=0.0.0.0:9464
 
   slow-peer:
@@ -55,9 +58,9 @@ services:
       - /data/slow-peer
       - peer
       - join
-      - --run=/run.toml
+      - --run=/data/run.toml
       - --bootstrap
-      - "@/data/bootstrap/address"
+      - "@/data/address"
       - --metrics=0.0.0.0:9464
       - --max-upload=1Mbit
 

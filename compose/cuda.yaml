@@ -13,7 +13,10 @@ x-gpus: &gpus
             capabilities: [gpu]
 
 services:
-  bootstrap:
+  auxiliary:
+    image: peerloom:cuda
+
+  organizer:
     image: peerloom:cuda
     build:
       args:

@@ -178,7 +178,7 @@ class AuxiliaryAdmission(Admission):
     def _follow(self, report: Report, revision: int) -> None:
         if self._replica.revision == revision:  # The report concerns a state that has not been replaced since.
             self._replica.follow_progress(report.round, report.tokens, report.is_done)
-            self._replica.follow_momentum(report.gain, report.lag_s)
+            self._replica.follow_momentum(report.lag_s)
 
     def _is_greedy(self, partner: str) -> bool:
         """Return whether a partner has had far more than its share, which would give it too much influence."""

@@ -302,7 +302,6 @@ class Averager:
         )
         if self._members.is_auxiliary(exchange.partner):
             offer.one_bit = self.pacer.download_allowance >= ONE_BIT_RATIO * self.pacer.allowance
-            offer.gain = self._replica.outer.gain
             offer.lag_s = self._replica.outer.lag_steps * self._replica.status.step_s
             offer.accused.extend([each for each in self.trust.accused if not self._members.is_auxiliary(each)][:DEGREE])
         return offer
@@ -444,8 +443,9 @@ class Averager:
         self._changed.notify()
         if stream is not None:
             exchange.bytes = stream.sent_bytes, stream.received_bytes
+        self.matchmaker.record_traffic(exchange)
         self._reserve(exchange, exchange.bytes[0])
-        if exchange.protocol is not None:
+        if exchange.protocol is not None and not self._replica.is_auxiliary:
             self.pacer.bandwidth.add(exchange.partner, *exchange.protocol.upload)
             if self._members.is_auxiliary(exchange.partner):
                 self.pacer.download.add(exchange.partner, *exchange.protocol.download)
@@ -454,7 +454,6 @@ class Averager:
             self._cpu_s = max(exchange.driver.cpu_s, 0.0 if exchange.applied else self._cpu_s)
         if exchange.role == "responder":
             self._outcomes[exchange.exchange_id] = exchange.applied
-        self.matchmaker.record_traffic(exchange)
         if not exchange.applied:
             self._record_failure(exchange, exchange.refusal())
         elif self._has_left:

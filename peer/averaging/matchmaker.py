@@ -65,7 +65,7 @@ class Matchmaker:
         self._exchanges = exchanges
         self._random = generator
         self._relay_free_s = -math.inf  # earliest time of the next offer through a relay
-        self._uploads: deque[tuple[bool, int]] = deque(maxlen=RECENT_EXCHANGES)  # whether to an auxiliary peer; bytes
+        self._uploads: deque[tuple[bool, float]] = deque(maxlen=RECENT_EXCHANGES)  # whether to an auxiliary peer; bytes
 
     def choose(self, pacer: Pacer) -> Member | Refusal:
         """Return the next partner, or the reason why there is none.
@@ -91,9 +91,10 @@ class Matchmaker:
         return partner if isinstance(partner, Member) else self._choose_among(auxiliaries, own, max_lag)
 
     def record_traffic(self, exchange: Exchange) -> None:
-        """Record what an exchange has uploaded, whether or not it has succeeded."""
-        if exchange.protocol is not None:
-            self._uploads.append((self._members.is_auxiliary(exchange.partner), exchange.bytes[0]))
+        """Record what an exchange has uploaded. An auxiliary peer that fails has had the turn that was meant for it."""
+        is_auxiliary = self._members.is_auxiliary(exchange.partner)
+        if exchange.applied or is_auxiliary:
+            self._uploads.append((is_auxiliary, exchange.bytes[0] if exchange.applied else exchange.reserved_bytes))
         if exchange.role == "initiator" and self._scores.is_relayed(exchange.partner):
             self._relay_free_s = runtime.monotonic() + 8 * exchange.bytes[0] / RELAYED_BITS_PER_S
 

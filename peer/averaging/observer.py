@@ -9,7 +9,6 @@ from statistics import median_low
 
 from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.pacing import Pacer, SweepTimer
-from peer.core.liveness import is_fresh
 from peer.core.token_count import plausible_speeds
 from peer.membership.member_list import MemberList
 from peer.replica.replica import Replica
@@ -75,10 +74,9 @@ class SwarmObserver:
         replica = self._replica
         members = self._members
         live = [each for each in members.trainers if members.is_possible(each.summary)]
-        idle = {each.peer_id for each in members.live if not self._stats.trust.is_trusted(each.peer_id)} | {*suspects}
-        auxiliaries = sum(each.peer_id not in idle and is_fresh(each, members.now()) for each in members.auxiliaries)
+        idle = {each.peer_id for each in live if not self._stats.trust.is_trusted(each.peer_id)} | {*suspects}
         sweep_s = self.sweeps.estimate(runtime.monotonic(), self._pacer.sweep_s, replica.status.round_s)
-        replica.queue.send("swarm", partial(replica.observe_swarm, live, members.count, idle, auxiliaries))
+        replica.queue.send("swarm", partial(replica.observe_swarm, live, members.count, idle))
         if self._run.exchange.per_round:
             replica.queue.send("mixing", partial(replica.observe_mixing, sweep_s, self._stats.divergence.median))
 
@@ -92,7 +90,12 @@ class SwarmObserver:
         ):
             counted = plausible_speeds(own, claims, self._run.exchange.max_speed)
             for member, claim, speed in zip(live, claims, counted, strict=True):
-                if own and len(live) > 1 and (claim or 0.0) > REPORTED_EXCESS * speed:
+                if (
+                    own
+                    and len(live) > 1
+                    and not self._replica.is_auxiliary
+                    and (claim or 0.0) > REPORTED_EXCESS * speed
+                ):
                     outliers.add(member.peer_id)
         self._stats.report_distrusted({each.peer_id for each in self._members.live}, self._advice, outliers)
 

@@ -24,8 +24,8 @@ START_BITS_PER_S = 1e6
 The value is low, because exchanges that pile up on a slower connection would each measure only a part of its bandwidth.
 """
 
-SERVER_BITS_PER_S = 1e9
-"""Bandwidth assumed for an auxiliary peer without an upload limit, in bit/s."""
+SERVER_BITS_PER_S = 800e6
+"""Allowance of an auxiliary peer without an upload limit, in bit/s."""
 
 MEASUREMENTS = 16
 """Number of recent exchanges from which the bandwidth is estimated."""
@@ -75,9 +75,9 @@ class BandwidthBudget:
 
         An exchange downloads a similar amount as it uploads, so the download limit also applies.
         """
-        max_upload = self.max_upload or math.inf
         if self.is_server:
-            bandwidth = self.max_upload or SERVER_BITS_PER_S
+            return min(self.max_upload or SERVER_BITS_PER_S, self.max_download or math.inf)
+        max_upload = self.max_upload or math.inf
         # The measurement passes through the rate limiter, so it cannot show by how much the connection is faster.
         upload = max_upload if bandwidth >= NEAR_LIMIT * max_upload else self.share * bandwidth
         return min(upload, self.max_download or math.inf)

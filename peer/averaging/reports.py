@@ -1,7 +1,7 @@
 """What members tell an auxiliary peer in their offers, and what it concludes from that.
 
-An auxiliary peer takes no steps and has no gradients. It takes its round and its outer settings from the median member,
-and learns from the members' own scores (see `peer.averaging.trust`) whose deltas are harmful.
+An auxiliary peer takes no steps and has no gradients. It takes its round and the lag of its momentum from the median
+member, and learns from the members' own scores (see `peer.averaging.trust`) whose deltas are harmful.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from peer.averaging.neighbors import DEGREE
 from peer.core.summary import StateSummary
 from peer.wire.peer_pb2 import Offer
 
-MAX_GAIN = 100.0
 MIN_LAG_S, MAX_LAG_S = 1e-3, 1e9
 
 CONFLICT_SHARE = 1 / 3
@@ -25,22 +24,20 @@ MIN_CONFLICTS = 2
 
 
 class Report(NamedTuple):
-    """A member's progress, its outer settings, and the ids of the partners that it accuses of harmful deltas."""
+    """A member's progress, the lag of its outer momentum, and the partners that it accuses of harmful deltas."""
 
     round: int
     tokens: int
     is_done: bool
-    gain: float
     lag_s: float
     accused: frozenset[str] = frozenset()
 
     @classmethod
     def of(cls, offer: Offer, summary: StateSummary) -> Report:
         """Return the report in an offer, with all values within bounds."""
-        gain = min(offer.gain, MAX_GAIN) if offer.gain > 1 else 1.0
         lag_s = min(offer.lag_s, MAX_LAG_S) if offer.lag_s > MIN_LAG_S else MIN_LAG_S
         accused = frozenset(each[:32] for each in offer.accused[:DEGREE])
-        return cls(summary.round, summary.tokens, summary.is_done, gain, lag_s, accused)
+        return cls(summary.round, summary.tokens, summary.is_done, lag_s, accused)
 
 
 def median_report(reports: Sequence[Report]) -> Report:

@@ -91,7 +91,7 @@ class AccessList:
 
     def describe(self) -> list[str]:
         """Return one clause for each way in which the list differs from an empty one."""
-        auxiliaries = len(self.auxiliary_addresses)
-        counts = {"invited": len(self.members) - auxiliaries, "auxiliary": auxiliaries, "blocked": len(self.blocked)}
+        invited = self.members.keys() - self.auxiliaries.keys()
+        counts = {"invited": len(invited), "auxiliary": len(self.auxiliary_addresses), "blocked": len(self.blocked)}
         clauses = [f"{count} {what}" for what, count in counts.items() if count]
         return ["invitation-only", *clauses] if self.is_invitation_only else clauses

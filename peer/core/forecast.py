@@ -12,7 +12,7 @@ The constants are fitted to simulations of small models. See "The forecast" in d
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import astuple, dataclass, replace
 
 MIXING_COST = 7.5
@@ -21,6 +21,12 @@ SWEEPS_EXPONENT = 0.75
 
 DELAY_STEPS = 2.0
 """Number of a peer's steps that are added to the duration of its sweeps, because a delta waits for the next step."""
+
+AUXILIARY_GAIN = 2.5
+"""Factor by which an auxiliary peer shortens the sweeps of a peer whose upload is the limit, as far as their effect goes."""
+
+FIBER_RATIO = 8.0
+"""A member with this many times a peer's upload serves it about as well as an auxiliary peer does."""
 
 
 @dataclass(frozen=True)
@@ -69,6 +75,26 @@ class Forecast:
             f"the swarm is worth about {now} of its fastest machine, and would be worth {more_peers} with twice the "
             f"peers or {more_upload} with twice the upload (an estimate from small models)"
         )
+
+
+def with_auxiliary(machines: Sequence[Machine], min_sweep_s: float = 0.0) -> list[Machine]:
+    """Return the machines as they mix with an auxiliary peer.
+
+    Args:
+        machines: The machines without it.
+        min_sweep_s: The duration of a sweep at which a peer's upload stops being the limit.
+    """
+
+    def upload(group: Iterable[Machine]) -> float:
+        return sum(each.count / each.sweep_s for each in group)
+
+    def speed_up(machine: Machine) -> Machine:
+        fiber = upload(each for each in machines if FIBER_RATIO * each.sweep_s <= machine.sweep_s)
+        thin = upload(each for each in machines if FIBER_RATIO * each.sweep_s > machine.sweep_s)
+        gain = 1 + (AUXILIARY_GAIN - 1) * max(0.0, 1 - fiber / thin)
+        return replace(machine, sweep_s=max(machine.sweep_s / gain, min(machine.sweep_s, min_sweep_s)))
+
+    return list(map(speed_up, machines))
 
 
 def run_seconds(machines: Sequence[Machine], max_s: float, max_work: float = math.inf) -> float:

@@ -8,14 +8,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from peer.averaging.codec import ONE_BIT_RATIO
 from peer.averaging.delta import SlicedModel
+from peer.averaging.matchmaker import LIMITED_SHARE
 from peer.averaging.pacing import BandwidthBudget
-from peer.core.forecast import Forecast, Machine, run_seconds
+from peer.core.forecast import Forecast, Machine, estimate_speedup, run_seconds, with_auxiliary
 from peer.core.state import shapes_of
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.units import parse_count, parse_rate
+from peer.units import counted, parse_count, parse_rate, rate, size
 
 GPU_TFLOPS = {
     "t4": 13,
@@ -39,7 +41,38 @@ FLOPS_PER_PARAMETER = 7
 RECOMMENDED_SWEEPS = 900
 """Number of sweeps with which eight equal peers reach two thirds of their total speed."""
 
+MIN_AUXILIARY_GAIN = 1.05
+
+WEIGHTS_PER_CORE_S = 15e6
+"""Number of weights that one core of an auxiliary peer averages per second, as measured by benchmarks/auxiliary.py."""
+
 _GROUP = re.compile(r"(?:([1-9]\d{0,5})x)?([a-z][^@]*|[\d.]+[km]?)@(.+)", re.IGNORECASE)
+
+
+@dataclass(frozen=True)
+class AuxiliaryPlan:
+    """What an auxiliary peer would add to a run, and what its server would need.
+
+    Attributes:
+        speedup: The speed-up of the swarm with it.
+        is_useful: Whether that is more than `MIN_AUXILIARY_GAIN` times the speed-up without it.
+        received_bits_per_s: What the members upload to it. It sends four times as much, with as many weights.
+    """
+
+    speedup: float
+    is_useful: bool
+    received_bits_per_s: float
+
+    def __str__(self) -> str:
+        if not self.is_useful:
+            return "an auxiliary peer would add almost nothing, because the members already mix fast enough"
+        sent_bits_per_s = ONE_BIT_RATIO * self.received_bits_per_s
+        daily_bytes = (sent_bits_per_s + self.received_bits_per_s) / 8 * 86_400
+        cores = math.ceil(self.received_bits_per_s / WEIGHTS_PER_CORE_S)
+        return (
+            f"an auxiliary peer (peer run appoint) would raise that to {self.speedup:.1f}, on a server with "
+            f"{counted(cores, 'core')}, {rate(sent_bits_per_s)} of upload and {size(round(daily_bytes))} of traffic per day"
+        )
 
 
 @dataclass(frozen=True)
@@ -62,6 +95,7 @@ class Plan:
     sweeps: tuple[float, float]
     is_token_limited: bool
     forecast: Forecast
+    auxiliary: AuxiliaryPlan
 
     @property
     def advice(self) -> list[str]:
@@ -77,7 +111,7 @@ class Plan:
             advice.append("the fastest machine would do better alone")
         if self.sweeps[0] < RECOMMENDED_SWEEPS:
             advice.append(f"aim for {RECOMMENDED_SWEEPS} sweeps on every peer, for example with a longer --duration")
-        return advice
+        return [*advice, str(self.auxiliary)]
 
 
 def plan_run(run: Manifest, groups: Sequence[str]) -> Plan:
@@ -105,6 +139,12 @@ def plan_run(run: Manifest, groups: Sequence[str]) -> Plan:
     max_s, max_tokens = run.rounds * round_s, run.tokens or math.inf
     seconds = run_seconds(machines, max_s, max_tokens)
     sweeps = [seconds / each.sweep_s for each in machines]
+    forecast = Forecast.of(machines, max_s, max_tokens)
+    min_sweep_s = 2 * round_s / run.exchange.per_round
+    speedup = estimate_speedup(with_auxiliary(machines, min_sweep_s), seconds)
+    sweep_bits = 8 * model.slice_bytes * model.count
+    thin_bits_per_s = sum(each.count * sweep_bits / each.sweep_s for each in machines if each.sweep_s > min_sweep_s)
+    auxiliary = AuxiliaryPlan(speedup, speedup > MIN_AUXILIARY_GAIN * forecast.speedup, LIMITED_SHARE * thin_bits_per_s)
     return Plan(
         seconds=seconds,
         tokens=seconds * total_speed,
@@ -112,7 +152,8 @@ def plan_run(run: Manifest, groups: Sequence[str]) -> Plan:
         max_speedup=total_speed / max(speeds),
         sweeps=(min(sweeps), max(sweeps)),
         is_token_limited=seconds < max_s,
-        forecast=Forecast.of(machines, max_s, max_tokens),
+        forecast=forecast,
+        auxiliary=auxiliary,
     )
 
 

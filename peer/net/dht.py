@@ -340,7 +340,8 @@ class Dht:
         """Connect to another bootstrap node now, and keep retrying whenever it is not connected."""
         if address not in self._bootstraps and (self._node is None or address.key != self._node.key):
             self._bootstraps.append(address)
-            self._tasks.append(start_service(self.join(address)))
+            if self._node is not None:
+                self._tasks.append(start_service(self.join(address)))
 
     async def close(self) -> None:
         """Stop the node and its child process.

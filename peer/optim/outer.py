@@ -82,13 +82,11 @@ class SwarmSpeeds:
         total: Σ v, which is the number of peers if they are equally fast.
         total_weight: Σ √v.
         slowdown: Duration of this peer's steps divided by that of the fastest peer's steps, but at least 1.
-        dilution: Factor by which the weight of auxiliary peers slows the swarm's mean (see `peer.core.auxiliary`).
     """
 
     total: float = 1.0
     total_weight: float = 1.0
     slowdown: float = 1.0
-    dilution: float = 1.0
 
     @classmethod
     def of(cls, own: float, sample: Sequence[float], peers: int, batch_ratio: float = 1.0) -> SwarmSpeeds:
@@ -111,7 +109,7 @@ class SwarmSpeeds:
     @property
     def growth(self) -> float:
         """The factor by which the swarm's steps may exceed those of one peer. It is n^¾ for n equal peers."""
-        return self.dilution * max(1.0, float(self.total_weight / self.total**0.25))
+        return max(1.0, float(self.total_weight / self.total**0.25))
 
 
 @dataclass(frozen=True)
@@ -200,7 +198,7 @@ class OuterConfig:
         """
         speeds = SwarmSpeeds() if conditions.is_alone else conditions.speeds
         lag_steps = self._lag_steps(conditions)
-        min_gain, max_gain = self._gain_range(speeds.growth, conditions.run_steps / lag_steps)
+        min_gain, max_gain = self._gain_range(speeds, conditions.run_steps / lag_steps)
         max_scale = min(self.max_lr_scale, max(1.0, speeds.growth / min_gain))
         # With the lowest scale, the swarm's mean moves as far as one peer would alone.
         scale = (
@@ -209,7 +207,7 @@ class OuterConfig:
         gain = _clamp(speeds.growth / scale, min_gain, max_gain)
         max_step_scale = max(min_gain, min(speeds.growth, max_scale * max_gain))
         # The weight decay is multiplied by f A too, but should only grow with the square root of the swarm's work.
-        size_decay = min(1.0, speeds.dilution * math.sqrt(speeds.total) / min(speeds.growth, max_step_scale))
+        size_decay = min(1.0, math.sqrt(speeds.total) / min(speeds.growth, max_step_scale))
         return OuterSettings(
             gain=gain,
             lag_steps=lag_steps,
@@ -221,11 +219,13 @@ class OuterConfig:
             target_divergence=min(MAX_DIVERGENCE, DIVERGENCE_PER_GAIN * gain) if gain < max_gain else MAX_DIVERGENCE,
         )
 
-    def _gain_range(self, growth: float, lags_per_run: float) -> tuple[float, float]:
+    def _gain_range(self, speeds: SwarmSpeeds, lags_per_run: float) -> tuple[float, float]:
         if self.gain != "auto":
             return self.gain, self.gain
-        max_gain = _clamp(SETTLING_SHARE * lags_per_run, 1.0, growth)
-        return min(max_gain, growth**MIN_GAIN_EXPONENT), max_gain
+        max_gain = _clamp(SETTLING_SHARE * lags_per_run, 1.0, speeds.growth)
+        # Slow peers already have a higher learning rate, so the growth that they add comes from the gain alone.
+        unequal = speeds.total_weight / speeds.total
+        return min(max_gain, unequal * (speeds.growth / unequal) ** MIN_GAIN_EXPONENT), max_gain
 
     def _lag_steps(self, conditions: Conditions) -> float:
         if self.lag_rounds != "auto":

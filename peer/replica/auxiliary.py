@@ -1,22 +1,56 @@
-"""The replica of an auxiliary peer, which takes outer steps but no inner steps (see `peer.core.auxiliary`)."""
+"""The replica of an *auxiliary peer*, which is a member with a fast connection that trains nothing (as in DeDLOC).
+
+An exchange with an equal partner removes half of a peer's noise. An auxiliary peer weighs as much as several peers and
+stays close to their mean, so an exchange with it removes most of that noise.
+
+Such a weight would hold the swarm back, and every exchange with it would undo some of a member's progress. The
+auxiliary peer therefore takes outer steps with a momentum of 1: it continues any steady movement by itself, and deltas
+only have to correct its course. The swarm's mean then moves as fast as it does without it.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Sequence
-from dataclasses import replace
 from statistics import fmean, median_low
 
 import torch
 
-from peer.core.auxiliary import auxiliary_share
 from peer.core.fingerprint import Projection
 from peer.core.member import Claims, Member
 from peer.core.state import State
 from peer.core.token_count import MIN_WORK_WEIGHT, bound_weight, plausible_speeds
 from peer.optim.outer import OUTER_STEPS_PER_LAG, local_update_norm, outer_step
-from peer.replica.replica import Replica, RoundStats
+from peer.replica.replica import Replica, RoundStats, WeightDelta
 from peer.run import Run
+
+WEIGHT_RATIO, MIN_SHARE = 4.0, 1 / 8
+"""An auxiliary peer weighs this multiple of the fastest member, or this fraction of all members if that is more.
+
+A larger swarm needs a heavier partner, because the number of exchanges that can be open on one slice without
+overshooting grows with the weight.
+"""
+
+SWEEPS_PER_WEIGHT = 4.0
+"""Number of sweeps that an auxiliary peer has to complete during one of a member, for each member that it weighs."""
+
+LAG_SHARE = 1 / 3
+"""The lag of its momentum as a fraction of the members' lag. It is mixed faster, so it can follow a turn sooner."""
+
+
+def auxiliary_weight(total: float, largest: float, sweeps: float = math.inf) -> float:
+    """Return the work weight of an auxiliary peer.
+
+    A heavy peer stays close to the mean only if it exchanges often. One that is little used is therefore light, and so
+    is that of a member that trains alone. It then merely follows the members.
+
+    Args:
+        total: The sum of the members' work weights.
+        largest: The largest of them.
+        sweeps: Number of sweeps that the auxiliary peer completes during one of a typical member.
+    """
+    wanted = max(WEIGHT_RATIO * largest, MIN_SHARE * total)
+    return bound_weight(min(wanted, largest * sweeps / SWEEPS_PER_WEIGHT, total - largest))
 
 
 class AuxiliaryReplica(Replica):
@@ -39,7 +73,8 @@ class AuxiliaryReplica(Replica):
         self._work_weight = MIN_WORK_WEIGHT
         self._max_partner_weight = MIN_WORK_WEIGHT
         self._frozen: list[Projection] = []
-        self._outer_s: float | None = None  # time of the last outer step, or None while the swarm does not train
+        self._outer_s = -math.inf  # time of the last outer step
+        self._has_new_delta = False
         super().__init__(run, state, torch.optim.Optimizer(state.weights.values(), {}))
         self.discard_weights()
 
@@ -57,9 +92,7 @@ class AuxiliaryReplica(Replica):
         """Return the weight that a partner gets. It is at most the largest plausible weight of any member."""
         return min(super().cap_weight(claimed), self._max_partner_weight)
 
-    def observe_swarm(
-        self, sample: Sequence[Member], peers: int, idle: Collection[str] = (), auxiliaries: int = 0
-    ) -> None:
+    def observe_swarm(self, sample: Sequence[Member], peers: int, idle: Collection[str] = ()) -> None:
         """Derive this peer's weight from the records of the members. See `Replica.observe_swarm` for the arguments."""
         self._frozen = [each.summary.fingerprint.frozen for each in sample if each.summary.fingerprint]
         exchange = self.run.exchange
@@ -68,8 +101,8 @@ class AuxiliaryReplica(Replica):
         ]:
             weights = [math.sqrt(each) for each in plausible_speeds(median_low(claims), claims)]
             total = peers * len(claims) / len(sample) * fmean(weights)
-            share = auxiliary_share(max(1.0, total / max(weights)), self.run.outer.gain != "auto")
-            self._work_weight = bound_weight(share * total)
+            member_sweep_s = median_low([each.claims.sweep_s for each in sample if each.claims.sweep_s] or [0.0])
+            self._work_weight = auxiliary_weight(total, max(weights), member_sweep_s / self.sweep_s)
             self._max_partner_weight = max(weights)
 
     def follow_progress(self, round: int, tokens: int, is_done: bool) -> None:
@@ -85,17 +118,19 @@ class AuxiliaryReplica(Replica):
         elif (before.round, before.is_done) != (clock.round, clock.is_done):
             self._notify()
 
-    def follow_momentum(self, gain: float, lag_s: float) -> None:
-        """Take an outer step with the members' settings if one is due. The weights rest while no member trains."""
+    def add_delta(self, delta: WeightDelta, factor: float) -> None:
+        """Add `delta`, scaled by `factor`, to the weights."""
+        super().add_delta(delta, factor)
+        self._has_new_delta = True
+
+    def follow_momentum(self, lag_s: float) -> None:
+        """Take an outer step if one is due, given the members' lag. The weights rest while no deltas arrive."""
         now_s = self.clock.now()
-        self.outer = replace(self.outer, gain=gain)
-        if self.clock.is_done or self.sweep_s == math.inf:
-            self._outer_s = None
-        elif self._outer_s is None:
-            self._outer_s = now_s
-        elif (rate := (now_s - self._outer_s) / lag_s) >= 1 / OUTER_STEPS_PER_LAG:
-            self._outer_s = now_s
-            outer_step(self.state, gain, min(1.0, rate), self._scratch, self.run.outer.orthogonalize)
+        if (rate := (now_s - self._outer_s) / (LAG_SHARE * lag_s)) < 1 / OUTER_STEPS_PER_LAG or not self._has_new_delta:
+            return
+        self._outer_s = now_s
+        self._has_new_delta = False
+        outer_step(self.state, 1.0 if self.clock.is_done else math.inf, min(1.0, rate), self._scratch)
 
     def end_round(self) -> RoundStats:
         """Return the statistics of the round that `follow_progress` has ended."""

@@ -19,7 +19,6 @@ import torch
 from torch import Tensor
 
 from peer.core.amendment import Amendment
-from peer.core.auxiliary import auxiliary_share
 from peer.core.fingerprint import Fingerprint, Projection
 from peer.core.forecast import Forecast, Machine
 from peer.core.member import Claims, Member
@@ -465,16 +464,13 @@ class Replica:
             sweep_s=self.sweep_s if self.sweep_s < math.inf else None,
         )
 
-    def observe_swarm(
-        self, sample: Sequence[Member], peers: int, idle: Collection[str] = (), auxiliaries: int = 0
-    ) -> None:
+    def observe_swarm(self, sample: Sequence[Member], peers: int, idle: Collection[str] = ()) -> None:
         """Update the estimate of the swarm's work.
 
         Args:
             sample: Records that were sampled at random from the other peers that train.
             peers: Number of other peers that train.
             idle: Ids of the peers whose work does not reach this peer, whatever they claim.
-            auxiliaries: Number of auxiliary peers that this peer exchanges with.
         """
         revision, own, clock = self.revision, self.summary, self.clock
 
@@ -498,8 +494,6 @@ class Replica:
             self._speeds = SwarmSpeeds.of(1.0, [1.0], peers)
         else:
             self._speeds = SwarmSpeeds.of(clock.work_per_s, useful, peers, clock.mean_step_work / (batch or 1.0))
-        share = auxiliary_share(self._speeds.total_weight, self.run.outer.gain != "auto")
-        self._speeds = replace(self._speeds, dilution=1 + auxiliaries * share)
         self._min_tokens = median_low([own.tokens, *(tokens_of(each.summary) for each in sample)]), revision
 
     # ------------------------------------------------------------------ saving and replacing the state

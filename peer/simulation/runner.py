@@ -19,7 +19,7 @@ from typing import Self
 import torch
 
 from peer.averaging.pacing import BandwidthBudget
-from peer.core.forecast import Machine, estimate_speedup
+from peer.core.forecast import Machine, estimate_speedup, with_auxiliary
 from peer.errors import ConfigError, PeerError
 from peer.lm.data import token_files
 from peer.lm.data.sampler import heldout_batches
@@ -169,7 +169,7 @@ class Simulation:
             Machine(1 / link.step_s, self._sweep_bits / allowance(1e6 * link.up_mbit), step_s=link.step_s)
             for link in links
         ]
-        return estimate_speedup(machines, seconds)
+        return estimate_speedup(with_auxiliary(machines) if self.world.links.auxiliaries else machines, seconds)
 
 
 def check(experiment: Experiment) -> None:

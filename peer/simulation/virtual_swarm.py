@@ -26,7 +26,7 @@ from peer.auxiliary import mix
 from peer.averaging.averager import Averager
 from peer.core.access import AccessList
 from peer.core.amendment import Amendment
-from peer.core.state import copy_tensors
+from peer.core.state import Tensors, copy_tensors
 from peer.identity import Identity
 from peer.lm.data.sampler import heldout_batches
 from peer.lm.evaluation import mean_loss
@@ -241,6 +241,12 @@ class AuxiliaryPeer(_Machine):
     def __init__(self, simulation: VirtualSwarm, link: Link, home: Path) -> None:
         super().__init__(simulation, Identity(simulation.world.random.randbytes(32)).peer_id, link, home)
         self.swarm: Swarm | None = None
+
+    @property
+    def weights(self) -> Tensors:
+        """The weights of the peer, which must have joined."""
+        assert self.swarm is not None and self.swarm.node.components is not None
+        return self.swarm.node.components.replica.state.weights
 
     def start(self) -> asyncio.Future[None]:
         """Start the peer as soon as its previous run has ended. The result completes when it has left."""

@@ -13,7 +13,7 @@ holders (`peer.statesync.witnesses`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from statistics import median_high, median_low
 from typing import Any, Literal, NamedTuple
@@ -44,6 +44,7 @@ class SwarmView:
         rollback_donor: Id of the organizer's peer, which serves the weights of that rollback.
         origin: See `peer.core.state.State`.
         has_vote: False while a new peer is still choosing its first model, so that it does not break a tie.
+        auxiliaries: Ids of the auxiliary peers. They hold a model, but vote only while no other member is online.
     """
 
     own: StateSummary
@@ -55,6 +56,7 @@ class SwarmView:
     rollback_donor: str = ""
     origin: Projection = ()
     has_vote: bool = True
+    auxiliaries: Collection[str] = ()
 
     @property
     def needs_state(self) -> bool:
@@ -121,7 +123,8 @@ def find_groups(view: SwarmView) -> list[Group]:
     is_peer = own.generation == view.generation and all(each.weights == own.weights for each in voters.values())
     if own.weights == "trained" and not (is_peer or view.needs_state):
         return []
-    votes = [*voters.values(), *([own] if is_peer and view.has_vote else [])]
+    votes = [each for peer_id, each in voters.items() if peer_id not in view.auxiliaries] or list(voters.values())
+    votes += [own] if is_peer and view.has_vote else []
     centers = [_median_summary(view, votes, median) for median in (median_low, median_high)]
     foreign = [each for each in centers if not (is_peer and view.can_average(each, own))]
     is_tied = len(foreign) < len(centers)

@@ -79,6 +79,7 @@ class StateReplacer:
             rollback_donor=order.donor if order else "",
             origin=self.replica.status.origin,
             has_vote=has_vote,
+            auxiliaries=clock.amendment.access.auxiliaries,
         )
 
     def consider(

@@ -143,7 +143,7 @@ class StateSync:
                 such peer causes only a warning.
         """
         mismatches = self.fetcher.mismatches
-        if len(live := self._members.live) > 1 and all(each.peer_id in mismatches for each in live):
+        if len(live := self._members.trainers) > 1 and all(each.peer_id in mismatches for each in live):
             raise ConfigError(f"{mismatches[live[0].peer_id]}; build the same model as the other peers")
 
     async def _wait_for_donor(self, has_vote: bool) -> Candidate | None:

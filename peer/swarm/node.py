@@ -164,6 +164,7 @@ class Node:
 
     async def _connect(self) -> None:
         self._enter(Phase.STARTING)
+        self.members.network.add_bootstraps(self._access.auxiliary_addresses)
         with activity("starting the network"):
             await self.members.network.start(self._requests.serve)
         self._connected.set_result(None)

@@ -230,6 +230,8 @@ def _upload_limit(status: Status) -> str:
     allowance = status.allowance_bits_per_s
     if status.upload is None or not allowance:
         return ""
+    if status.is_auxiliary and not (status.max_upload or status.max_download):
+        return f"{rate(allowance)}; if the connection is slower, set --max-upload"
     text = f"{rate(allowance)}, set by {limiting_option(allowance, status.max_upload, status.max_download)}"
     if status.state not in AVERAGING_STATES:
         return text

@@ -55,7 +55,7 @@ class Message(_message.Message):
     def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., block_request: _Optional[_Union[BlockRequest, _Mapping]] = ..., block_header: _Optional[_Union[BlockHeader, _Mapping]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., witness_request: _Optional[_Union[WitnessRequest, _Mapping]] = ..., witness_response: _Optional[_Union[WitnessResponse, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ..., ticket: _Optional[bytes] = ...) -> None: ...
 
 class Offer(_message.Message):
-    __slots__ = ("protocol", "run_id", "exchange_id", "compute_ms", "slices", "max_slices", "allowance_bits_per_s", "summary", "one_bit", "gain", "lag_s", "accused")
+    __slots__ = ("protocol", "run_id", "exchange_id", "compute_ms", "slices", "max_slices", "allowance_bits_per_s", "summary", "one_bit", "lag_s", "accused")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     EXCHANGE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -65,7 +65,6 @@ class Offer(_message.Message):
     ALLOWANCE_BITS_PER_S_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
     ONE_BIT_FIELD_NUMBER: _ClassVar[int]
-    GAIN_FIELD_NUMBER: _ClassVar[int]
     LAG_S_FIELD_NUMBER: _ClassVar[int]
     ACCUSED_FIELD_NUMBER: _ClassVar[int]
     protocol: int
@@ -77,10 +76,9 @@ class Offer(_message.Message):
     allowance_bits_per_s: float
     summary: Summary
     one_bit: bool
-    gain: float
     lag_s: float
     accused: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., exchange_id: _Optional[bytes] = ..., compute_ms: _Optional[int] = ..., slices: _Optional[_Iterable[int]] = ..., max_slices: _Optional[int] = ..., allowance_bits_per_s: _Optional[float] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., one_bit: bool = ..., gain: _Optional[float] = ..., lag_s: _Optional[float] = ..., accused: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., exchange_id: _Optional[bytes] = ..., compute_ms: _Optional[int] = ..., slices: _Optional[_Iterable[int]] = ..., max_slices: _Optional[int] = ..., allowance_bits_per_s: _Optional[float] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., one_bit: bool = ..., lag_s: _Optional[float] = ..., accused: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Answer(_message.Message):
     __slots__ = ("reason", "detail", "round", "compute_ms", "retry_after_ms", "records", "work_weight", "slices", "swapped", "one_bit")

@@ -19,7 +19,7 @@ from tests.compose.engine import Engine
 
 COMPOSE = image.ROOT / "compose"
 DEADLINE_S = 600.0
-SERVICES = ("bootstrap", "peer", "slow-peer", "prometheus")  # the Grafana image is unavailable
+SERVICES = ("organizer", "auxiliary", "peer", "slow-peer", "prometheus")  # the Grafana image is unavailable
 ASK = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1], timeout=30).read().decode())"
 
 
@@ -95,14 +95,14 @@ def swarm(engine: Engine, folder: Path) -> Iterator[Swarm]:
         "volumes": ["/usr/bin/prometheus:/bin/prometheus:ro"],
     }
     paced = {"volumes": [f"{Path(__file__).with_name('paced')}:/paced:ro"], "environment": {"PYTHONPATH": "/paced"}}
-    services = {"bootstrap": {"build": build}, "prometheus": prometheus, "peer": paced, "slow-peer": paced}
+    services = {"organizer": {"build": build}, "prometheus": prometheus, "peer": paced, "slow-peer": paced}
     over.write_text(json.dumps({"services": services}))  # JSON is YAML
     manifest = Manifest.load(COMPOSE / "run.toml")
     data = replace(manifest.data, sequence_length=64, batch=2)
     run.write_text(replace(manifest, round_seconds=3.0, rounds=100_000, data=data).to_toml())
     found = Swarm(engine, over, run)
     with image.served(engine, folder):
-        found.compose("build", "bootstrap")
+        found.compose("build", "organizer")
     try:
         found.up(2)
         yield found

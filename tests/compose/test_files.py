@@ -77,7 +77,7 @@ def test_peers_are_started_with_valid_options() -> None:
         words = read("compose.yaml")["services"][name]["command"]
         assert words[1:3] == ["peer", "join"]
         given = join.make_context("join", [word.replace("@", "") for word in words[3:]]).params
-        assert given["bootstrap"] == ("/data/bootstrap/address",)
+        assert given["bootstrap"] == ("/data/address",)
         assert (given["max_upload"] is not None) == (name == "slow-peer")
 
 

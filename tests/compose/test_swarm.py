@@ -37,6 +37,13 @@ def test_peers_find_each_other_exchange_and_learn(containers: Swarm) -> None:
     containers.until(lambda: {containers.health(each) for each in instances(containers)} == {"healthy"})
 
 
+def test_the_auxiliary_peer_averages_with_them(containers: Swarm) -> None:
+    (auxiliary,) = containers.containers("auxiliary")
+    containers.until(lambda: containers.health(auxiliary) == "healthy")
+    containers.until(lambda: containers.status(auxiliary)["exchanges"] > 3, pause_s=4)
+    assert containers.status(auxiliary)["is_auxiliary"]
+
+
 def test_every_query_of_the_dashboard_has_a_result(containers: Swarm) -> None:
     dashboard = json.loads((COMPOSE / "grafana" / "swarm.json").read_text())
     # These are empty until a matching event occurs.

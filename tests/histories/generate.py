@@ -21,8 +21,9 @@ from tests.histories.faults import (
     Pause,
     RobustExport,
     Sleep,
+    SlowConnection,
 )
-from tests.histories.intruder import LIES, RELIABLE_PEERS, Intrusion
+from tests.histories.intruder import APPOINTED, LIES, RELIABLE_PEERS, Intrusion
 from tests.histories.task import Task
 
 NAMES = ("ann", "ben", "cat", "dan", "eve", "fay", "gus", "hal")
@@ -32,6 +33,9 @@ FIRST_DISHONEST_SEED = 100_000
 
 FIRST_LARGE_SEED = 200_000
 """The histories from this seed on have 20 to 60 peers."""
+
+FIRST_AUXILIARY_SEED = 300_000
+"""The histories from this seed on are small again, and have auxiliary peers. In every other one, one of these lies."""
 
 
 @dataclass(frozen=True)
@@ -70,6 +74,7 @@ class Plan:
         validation: Whether the peers have no `eval_fn`, one on their own data, or one on the same data.
         share_frozen: See `peer.Optimizer`.
         momentum: Momentum of the inner optimizer, which has no state if this is 0.
+        auxiliaries: The machines of the honest auxiliary peers. In a fault, they are numbered after `peers`.
     """
 
     seed: int
@@ -82,6 +87,7 @@ class Plan:
     peers: tuple[PeerPlan, ...]
     faults: tuple[Fault, ...]
     momentum: float = 0.0
+    auxiliaries: tuple[PeerPlan, ...] = ()
 
     @property
     def has_other_bases(self) -> bool:
@@ -92,6 +98,8 @@ class Plan:
 def generate(seed: int) -> Plan:
     """Return the plan for a seed. Most plans are small, because a small history is cheap and easy to read."""
     rng = random.Random(seed)
+    if seed >= FIRST_AUXILIARY_SEED:
+        return _add_auxiliaries(rng, seed)
     if seed >= FIRST_LARGE_SEED:
         return _vary_peers(rng, _draw_large_plan(rng, seed))
     if seed >= FIRST_DISHONEST_SEED:
@@ -119,6 +127,31 @@ def _vary_peers(rng: random.Random, plan: Plan) -> Plan:
         faults.append(_draw_fault(rng, LostDisk, 1, plan.round_s * plan.run.rounds))
     faults.sort(key=lambda fault: fault.at_s)
     return replace(plan, peers=tuple(peers), faults=tuple(faults), momentum=rng.choice((0.0, 0.5, 0.5)))
+
+
+def _add_auxiliaries(rng: random.Random, seed: int) -> Plan:
+    """Return a plan with auxiliary peers that start at any time and fail in any way, and perhaps a dishonest one."""
+    is_dishonest = seed % 2
+    plan = replace(
+        _draw_plan(rng, seed, RELIABLE_PEERS + 1) if is_dishonest else generate_plain(seed), has_organizer=True
+    )
+    if is_dishonest:
+        plan = _add_intruder(rng, replace(plan, seed=seed // 2))
+        lie = LIES[seed // 2 % len(LIES)]
+        faults = [
+            replace(each, lie=lie, name=APPOINTED) if isinstance(each, Intrusion) else each for each in plan.faults
+        ]
+        plan = replace(plan, seed=seed, faults=tuple(faults))
+    plan = _vary_peers(rng, plan)
+    run_s = plan.round_s * plan.run.rounds
+    auxiliaries = [
+        replace(_draw_peer(rng, name, plan.run.rounds, plan.round_s, 1, False), max_steps=None, serve=True)
+        for name in ("aux", "bux")[: rng.choice((0, 1) if is_dishonest else (1, 1, 2))]
+    ]
+    faults = list(plan.faults)
+    for kind in rng.choices((Leave, Crash, Pause, Sleep, SlowConnection), k=len(auxiliaries) * rng.randint(0, 2)):
+        faults.append(replace(_draw_fault(rng, kind, 1, run_s), peer=len(plan.peers) + rng.randrange(len(auxiliaries))))
+    return replace(plan, auxiliaries=tuple(auxiliaries), faults=tuple(sorted(faults, key=lambda fault: fault.at_s)))
 
 
 def _add_intruder(rng: random.Random, plan: Plan) -> Plan:

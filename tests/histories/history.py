@@ -123,6 +123,8 @@ class History:
     """The observations of one history.
 
     Attributes:
+        lives: The lives of the peers that train.
+        auxiliary_lives: The lives of the honest auxiliary peers. They are stopped once all other peers have finished.
         faults: Each fault that has begun, and when it was over. A permanent fault is over once it has been caused.
         groups: After each change, its time and the groups of peers that were online and could reach each other.
         can_agree: Whether all machines work in the end, and their models can be merged.
@@ -135,6 +137,7 @@ class History:
     plan: Plan
     timeline: list[Entry] = field(default_factory=list)
     lives: list[Life] = field(default_factory=list)
+    auxiliary_lives: list[Life] = field(default_factory=list)
     faults: dict[Fault, float] = field(default_factory=dict)
     amendments: list[tuple[float, Amendment]] = field(default_factory=list)
     exports: list[ExportResult] = field(default_factory=list)

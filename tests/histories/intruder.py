@@ -33,6 +33,9 @@ LIES: tuple[Lie, ...] = get_args(Lie)
 POISON = 1000.0
 """Added to one weight of the model that an intruder serves while it claims to hold the swarm's."""
 
+APPOINTED = "appointed".ljust(32, "x")
+"""The id of an intruder that the organizer has appointed as an auxiliary peer."""
+
 RELIABLE_PEERS = 3
 """The first peers of a history with an intruder suffer no faults, so that they always outvote it."""
 
@@ -52,7 +55,7 @@ class Intrusion(Fault):
 
         def is_present() -> bool:
             if is_permanent:
-                return any(not each.lives or (each.process and not each.is_serving) for each in world.machines)
+                return any(not each.lives or (each.process and not each.is_serving) for each in world.trainers)
             return all(each.process and each.process.life.logged("round") for each in reliable)
 
         while not (

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import traceback
 from collections.abc import Callable, Iterator
-from itertools import combinations, islice, pairwise, permutations
+from itertools import combinations, islice, pairwise, permutations, product
 from typing import NamedTuple
 
 from peer.errors import ConfigError
@@ -92,6 +92,22 @@ def swarm_exports_are_honest(history: History) -> Iterator[Case]:
             if not min(held) - 0.1 <= progress <= max(held) + (1 - max(held)) / 2:
                 yield f"the export at {export.began_s:.0f} s has a progress of {progress:.2f}, unlike the peers: {held}"
             yield None
+
+
+def auxiliaries_serve_the_final_model(history: History) -> Iterator[Case]:
+    """An auxiliary peer that has been with a peer since before its last step ends on the model that it reports."""
+    if len({_end_known_to(history, life) for life in (*history.lives, *history.auxiliary_lives)}) > 1:
+        return
+    reporters = [life for life in history.lives if life.is_one_model]
+    if not all(_are_equal(history, *pair) for pair in combinations(reporters, 2)):
+        return
+    for auxiliary, life in product(history.auxiliary_lives, reporters):
+        since_s = life.trained_until_s - NOTICE_S
+        has_stayed = history.contact_s(auxiliary, life, since_s, life.ended_s) >= life.ended_s - since_s - 0.01
+        if has_stayed and auxiliary.ending == "finished" and _calm_s(history, auxiliary) <= since_s:
+            is_served = _are_equal(history, auxiliary, life) and auxiliary.is_one_model
+            apart = _divergence(history, auxiliary, life)
+            yield None if is_served else f"{auxiliary.name} does not serve the model of {life.name} ({apart:.0%} apart)"
 
 
 def exports_match_their_donor(history: History) -> Iterator[Case]:
@@ -263,7 +279,7 @@ def exceptions_are_expected(history: History) -> Iterator[Case]:
     yield None
     for error in history.errors:
         yield f"nobody has received {_describe(error)}"
-    for life in history.lives:
+    for life in (*history.lives, *history.auxiliary_lives):
         has_full_disk = any(isinstance(each, FullDisk) and each.peer == life.peer for each in history.faults)
         if life.error is None or _is_injected(life.error) or (has_full_disk and isinstance(life.error, ConfigError)):
             continue
@@ -308,6 +324,7 @@ def intruders_decide_nothing(history: History) -> Iterator[Case]:
 INVARIANTS: tuple[Callable[[History], Iterator[Case]], ...] = (
     reported_models_are_equal,
     swarm_exports_are_honest,
+    auxiliaries_serve_the_final_model,
     exports_match_their_donor,
     trained_models_are_kept,
     joiners_get_recent_models,

@@ -14,8 +14,9 @@ from pathlib import Path
 
 from peer.simulation.virtual_runtime import VirtualLoop, run_virtual
 from tests.histories.faults import Fault
-from tests.histories.generate import FIRST_DISHONEST_SEED, Plan
+from tests.histories.generate import FIRST_AUXILIARY_SEED, FIRST_LARGE_SEED, Plan
 from tests.histories.history import History
+from tests.histories.intruder import Intrusion
 from tests.histories.world import Machine, World, system_hooks
 
 ENDING_S = 900.0
@@ -48,7 +49,9 @@ async def _run(history: History, folder: Path) -> None:
     history.errors = loop.errors
     plan = history.plan
     world = World(history, folder)
-    last_s = max([0.0, *(each.start_s for each in plan.peers), *(each.at_s for each in plan.faults)])
+    last_s = max(
+        [0.0, *(each.start_s for each in (*plan.peers, *plan.auxiliaries)), *(each.at_s for each in plan.faults)]
+    )
     with suppress(TimeoutError):
         async with asyncio.timeout(last_s + ENDING_S), asyncio.TaskGroup() as tasks:
             for machine in world.machines:
@@ -59,10 +62,11 @@ async def _run(history: History, folder: Path) -> None:
     await _finish(world)
     is_broken = any(+machine.conditions for machine in world.machines)
     is_broken |= not any(life.logged("start") for life in history.lives)
-    history.can_agree = (
-        not (is_broken or plan.has_other_bases or history.unfinished) and plan.seed < FIRST_DISHONEST_SEED
+    is_broken |= FIRST_LARGE_SEED <= plan.seed < FIRST_AUXILIARY_SEED or any(
+        isinstance(each, Intrusion) for each in plan.faults
     )
-    if history.can_agree and not all(machine.lives[-1].is_one_model for machine in world.machines):
+    history.can_agree = not (is_broken or plan.has_other_bases or history.unfinished)
+    if history.can_agree and not all(machine.lives[-1].is_one_model for machine in world.trainers):
         history.reunion_s = history.now_s
         history.note("all", "fault", "the peers are started again, and serve the model")
         for machine in world.machines:
@@ -81,7 +85,9 @@ async def _finish(world: World) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(2 * rounds * plan.round_s + ENDING_S):
             await _wait_until_finished(world)
-            if (history.amendments or history.reunion_s < math.inf) and any(each.process for each in world.machines):
+            if (history.amendments or history.reunion_s < math.inf or plan.auxiliaries) and any(
+                each.process for each in world.machines
+            ):
                 await asyncio.sleep(GOSSIP_S)
                 await _wait_until_finished(world)
     history.unfinished += [each.lives[-1].name for each in world.machines if not _has_finished(each)]
@@ -94,7 +100,7 @@ async def _finish(world: World) -> None:
 
 async def _inject(world: World, fault: Fault) -> None:
     history = world.history
-    name = world.plan.peers[fault.peer].name
+    name = world.machines[fault.peer].plan.name
     await asyncio.sleep(fault.at_s)
     history.note(name, "fault", f"begins: {fault}")
     history.faults[fault] = float("inf")
@@ -112,7 +118,7 @@ async def _wait_until_finished(world: World) -> None:
 
 def _awaits_absent_swarm(machine: Machine) -> bool:
     """Return whether a peer is waiting for a model that no running peer has."""
-    others = [each.process for each in machine.world.machines if each.process is not None]
+    others = [each.process for each in machine.world.trainers if each.process is not None]
     return machine.home.joined.exists() and not any(
         each.life.progress or not each.machine.home.joined.exists() for each in others
     )
@@ -120,7 +126,7 @@ def _awaits_absent_swarm(machine: Machine) -> bool:
 
 def _has_finished(machine: Machine) -> bool:
     process = machine.process
-    return process is None or _awaits_absent_swarm(machine) or machine.is_serving
+    return process is None or machine.is_auxiliary or _awaits_absent_swarm(machine) or machine.is_serving
 
 
 @contextmanager

@@ -12,7 +12,13 @@ from pathlib import Path
 import pytest
 
 from tests.histories.faults import KINDS, LostDisk, RobustExport
-from tests.histories.generate import FIRST_DISHONEST_SEED, FIRST_LARGE_SEED, generate, generate_plain
+from tests.histories.generate import (
+    FIRST_AUXILIARY_SEED,
+    FIRST_DISHONEST_SEED,
+    FIRST_LARGE_SEED,
+    generate,
+    generate_plain,
+)
 from tests.histories.invariants import INVARIANTS, Violation, check, find_applied
 from tests.histories.mutations import DISHONEST_MUTATIONS, MUTATIONS, Mutation
 from tests.histories.run import run_history
@@ -21,6 +27,8 @@ from tests.histories.timeline import digest
 FAST_SEEDS = range(36)
 SLOW_SEEDS = range(36, 300)
 DISHONEST_SEEDS = range(FIRST_DISHONEST_SEED, FIRST_DISHONEST_SEED + 36)
+
+AUXILIARY_SEEDS = range(FIRST_AUXILIARY_SEED, FIRST_AUXILIARY_SEED + 40)
 
 LARGE_SEEDS = [FIRST_LARGE_SEED + each for each in (0, 4, 5, 2, 11)]
 """Two partitions, a rollback, intruders, and the loss of a third of the swarm."""
@@ -31,6 +39,7 @@ PLAIN_SEEDS = [794, 850, 997, 1395, 1434, 1438, 1666, 1755, 2407, 3069, 3168, 35
 MIN_APPLIED = {
     "reported_models_are_equal": 28,
     "swarm_exports_are_honest": 2,
+    "auxiliaries_serve_the_final_model": 0,
     "exports_match_their_donor": 12,
     "trained_models_are_kept": 34,
     "joiners_get_recent_models": 24,
@@ -47,7 +56,9 @@ MIN_APPLIED = {
     "exceptions_are_seen": 4,
     "intruders_decide_nothing": 0,
 }
-"""The number of fast seeds in which each invariant must have something to check. None of them has an intruder."""
+"""The number of fast seeds in which each invariant must have something to check. None of them has an intruder
+or an auxiliary peer.
+"""
 
 
 @cache
@@ -60,7 +71,10 @@ def examine(seed: int) -> tuple[list[Violation], set[str]]:
     "seed",
     [
         *FAST_SEEDS,
-        *(pytest.param(seed, marks=pytest.mark.slow) for seed in (*LARGE_SEEDS, *SLOW_SEEDS, *DISHONEST_SEEDS)),
+        *(
+            pytest.param(seed, marks=pytest.mark.slow)
+            for seed in (*LARGE_SEEDS, *SLOW_SEEDS, *DISHONEST_SEEDS, *AUXILIARY_SEEDS)
+        ),
     ],
 )
 def test_the_invariants_hold(seed: int) -> None:

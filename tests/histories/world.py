@@ -11,6 +11,7 @@ import shutil
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -19,10 +20,13 @@ from unittest.mock import patch
 import torch
 
 import peer
+from peer.auxiliary import mix
 from peer.core.state import state_of
 from peer.errors import PeerError, ProtocolError, Unreachable
 from peer.identity import Identity
 from peer.lm.swarm_weights import WeightsFetcher
+from peer.membership import organizer
+from peer.membership.amendment_store import AmendmentStore
 from peer.membership.member_list import MemberList
 from peer.monitoring.events import EventRecord
 from peer.net.base import Member, Serve, Stream
@@ -35,6 +39,7 @@ from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.system import runtime
 from tests.histories.history import ExportResult, History, Life, SwarmExport
+from tests.histories.intruder import APPOINTED, Intrusion
 from tests.histories.task import LR, Model
 
 SLOW_CONNECTION = Connection(up_bits_per_s=4e3, down_bits_per_s=2e4, latency_s=0.5)
@@ -56,9 +61,21 @@ class World:
         self.changed = asyncio.Event()
         self._partitions: list[Sequence[int]] = []
         self._exports = count()
-        self.machines = [Machine(self, index) for index in range(len(plan.peers))]
+        self.machines = [Machine(self, index) for index in range(len(plan.peers) + len(plan.auxiliaries))]
+        self.trainers = self.machines[: len(plan.peers)]
         self.undialable = {each.peer_id for each in self.machines if not each.plan.is_dialable}
         self.run = self.machines[0].create_run() if plan.has_organizer else plan.run
+        self._appoint_auxiliaries()
+
+    def _appoint_auxiliaries(self) -> None:
+        appointed = [each.peer_id for each in self.machines if each.is_auxiliary]
+        appointed += [APPOINTED for each in self.plan.faults if isinstance(each, Intrusion) and each.name == APPOINTED]
+        if appointed:
+            home = self.machines[0].home
+            store = AmendmentStore(self.run, home.amendment(self.run.run_id))
+            draft = organizer.draft_amendment(self.run, store.current, confirmed=False, start_over=False)
+            access = replace(draft.access, auxiliaries={each: f"{each}:1" for each in appointed})
+            organizer.sign_and_save(store, replace(draft, access=access), organizer.organizer_key(home, self.run))
 
     async def partition(self, group: Sequence[int], duration_s: float) -> None:
         """Cut a group of machines off from the others for some time."""
@@ -141,7 +158,8 @@ class Machine:
     def __init__(self, world: World, index: int) -> None:
         self.world = world
         self.index = index
-        self.plan = world.plan.peers[index]
+        self.plan = (*world.plan.peers, *world.plan.auxiliaries)[index]
+        self.is_auxiliary = index >= len(world.plan.peers)
         self.home = Home(world.folder / self.plan.name)
         self.peer_id = Identity.load(self.home.path).peer_id
         self.conditions = Counter[str]()
@@ -242,7 +260,7 @@ class Process(_SkewedProcess):
         self.life = life
         self.history = world.history
         self.max_job_s = machine.plan.max_job_s
-        self.model = world.plan.task.build_model(machine.index)
+        self.model = world.plan.task.build_model(0 if machine.is_auxiliary else machine.index)
         momentum = world.plan.momentum
         trained = [each for each in self.model.values() if each.requires_grad]
         self.inner = torch.optim.SGD(trained, lr=LR * (1 - momentum), momentum=momentum)
@@ -258,7 +276,7 @@ class Process(_SkewedProcess):
         )
         life.resumable = self._read_checkpoint()
         world.processes.append(self)
-        self.history.lives.append(life)
+        (self.history.auxiliary_lives if machine.is_auxiliary else self.history.lives).append(life)
         self.history.note(life.name, "process", f"starts as {machine.peer_id[:8]}")
         self.script = self.start_thread(self._run_script)
 
@@ -282,8 +300,12 @@ class Process(_SkewedProcess):
         self.loop.call_soon(self.swarm.stop, context=self.context.copy())
 
     def copy_model(self) -> Model:
-        """Return a copy of the model's present tensors."""
-        return {name: each.detach().clone() for name, each in self.model.items()}
+        """Return a copy of the model's present tensors. An auxiliary peer has its own once it has joined."""
+        tensors = dict(self.model.items())
+        if self.machine.is_auxiliary and self.life.logged("state-decision") + self.life.logged("start"):
+            assert self.swarm.node.components is not None
+            tensors |= self.swarm.node.components.replica.state.model_tensors
+        return {name: each.detach().clone() for name, each in tensors.items()}
 
     def end_life(self) -> None:
         """Record the end of this process, and free its machine."""
@@ -298,7 +320,10 @@ class Process(_SkewedProcess):
         error = None
         try:
             with self.swarm:
-                self._train()
+                if self.machine.is_auxiliary:
+                    mix(self.swarm)
+                else:
+                    self._train()
         except Exception as raised:  # noqa: BLE001  an invariant decides whether it was expected
             error = raised
         if not self.is_alive:
@@ -306,7 +331,11 @@ class Process(_SkewedProcess):
         if error is None:
             self._record_momentum()
             self.life.is_one_model = self.swarm.is_one_model
-            self.life.model = self.copy_model() if self.life.progress else None
+            self.life.model = (
+                self.copy_model()
+                if self.life.progress or (self.life.logged("start") and self.machine.is_auxiliary)
+                else None
+            )
         else:
             self.life.ending = "failed"
             self.life.error = error
@@ -367,7 +396,7 @@ class Process(_SkewedProcess):
                 self.life.adopted.append((self.history.now_s, record["source"], self._measure_progress()))
 
     def _measure_progress(self) -> float:
-        return self.history.plan.task.progress(dict(self.model.items()))
+        return self.history.plan.task.progress(self.copy_model())
 
 
 class _FaultyNetwork(MemoryNetwork):

@@ -1,0 +1,130 @@
+"""A swarm of library peers and auxiliary peers on the virtual clock, which trains a noisy quadratic."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+import peer
+from peer.auxiliary import mix
+from peer.core.access import AccessList
+from peer.core.amendment import Amendment
+from peer.identity import Identity
+from peer.membership.amendment_store import AmendmentStore
+from peer.membership.organizer import sign_and_save
+from peer.monitoring.events import EventRecord
+from peer.simulation.memory_network import Connection, MemoryHub, MemoryNetwork
+from peer.simulation.virtual_runtime import VirtualProcess
+from peer.storage.home import Home
+from peer.system import runtime
+
+SHAPE = (256, 128)
+"""The smallest matrix that has 16 slices."""
+
+SWEEP_BITS = 2.6 * SHAPE[0] * SHAPE[1]
+STEP_S = 2.0
+DOWNLOAD_S = 4.0
+"""Time for which a new peer's connection is unlimited, so that an auxiliary peer gets the model at once."""
+
+LR = 0.02
+SERVERS = ("a" * 32, "b" * 32)
+RUN = peer.Run("auxiliary", rounds=1000, round_seconds=20.0)
+
+
+class AuxiliarySwarm:
+    """Starts peers by name. The optimum is 1 everywhere.
+
+    Attributes:
+        events: The event log of each peer, with the virtual time in the key "at_s".
+        initial: The value of the initial weights. At the optimum, the peers only add noise.
+        gradients: Functions that replace the gradients of some peers.
+    """
+
+    def __init__(self, folder: Path, run: peer.Run = RUN, sweep_s: float = 16.0, latency_s: float = 0.0) -> None:
+        organizer = Identity(bytes(32))
+        self.run = run.sign(organizer)
+        self.hub = MemoryHub(counts_headers=False)
+        self.events = defaultdict[str, list[EventRecord]](list)
+        self.swarms: dict[str, peer.Swarm] = {}
+        self.gradients: dict[str, Callable[[Tensor], Tensor]] = {}
+        self.initial = 1.0
+        self.upload = SWEEP_BITS / sweep_s
+        self._folder = folder
+        self._latency_s = latency_s
+        self._organizer = organizer
+        self._threads: list[asyncio.Future[None]] = []
+
+    def start_members(self, count: int, frozen: bool = False, **settings: Any) -> list[str]:
+        """Start further peers that train, optionally with a frozen tensor that they do not share."""
+        names = [f"member-{len(self.swarms) + index}" for index in range(count)]
+        for name in names:
+            settings = {"max_upload": self.upload} | settings
+            self._start(name, lambda swarm, name=name: self._train(name, swarm, frozen), 2 * self.upload, settings)  # type: ignore[misc]
+        return names
+
+    def start_server(self, name: str = SERVERS[0], max_jobs: float = 1e9, **settings: Any) -> None:
+        """Start an auxiliary peer."""
+        self._start(name, lambda swarm: mix(swarm, max_jobs), 1e9, {"serve": True, **settings})
+
+    def weights(self, name: str) -> Tensor:
+        """Return a peer's trained tensor."""
+        components = self.swarms[name].node.components
+        assert components is not None
+        return components.replica.state.weights["w"].detach()
+
+    def exchanges(self, name: str, partner: str | None = None, since_s: float = 0.0) -> list[EventRecord]:
+        """Return a peer's completed exchanges, optionally only those with one partner."""
+        found = [each for each in self.events[name] if each["event"] == "exchange" and each["at_s"] >= since_s]
+        return [each for each in found if partner in (None, each["partner"])]
+
+    async def close(self) -> None:
+        """Stop all peers, and raise their exceptions."""
+        for swarm in self.swarms.values():
+            swarm.stop()
+        await asyncio.gather(*self._threads)
+
+    def _start(self, name: str, script: Callable[[peer.Swarm], None], up_bits_per_s: float, settings: Any) -> None:
+        home = Home(self._folder / name)
+        home.create()
+        access = AccessList(auxiliaries={each: f"{each}:1" for each in SERVERS})
+        if not home.amendment(self.run.run_id).exists():
+            sign_and_save(
+                AmendmentStore(self.run, home.amendment(self.run.run_id)), Amendment(1, access), self._organizer
+            )
+        network = MemoryNetwork(self.hub, name)
+        connection = Connection(up_bits_per_s, latency_s=self._latency_s)
+        asyncio.get_running_loop().call_later(DOWNLOAD_S, setattr, network, "connection", connection)
+        config = replace(peer.SwarmConfig(share=1.0), **settings)
+
+        def log(record: EventRecord) -> None:
+            self.events[name].append(record | {"at_s": runtime.monotonic()})
+
+        swarm = self.swarms[name] = peer.Swarm(
+            self.run, home, organize=False, config=config, on_event=log, network=network
+        )
+
+        def run_script() -> None:
+            with swarm:
+                script(swarm)
+
+        self._threads.append(VirtualProcess(name).start_thread(run_script))
+
+    def _train(self, name: str, swarm: peer.Swarm, frozen: bool) -> None:
+        model = nn.ParameterDict({"w": nn.Parameter(torch.full(SHAPE, self.initial))})
+        if frozen:
+            model["base"] = nn.Parameter(torch.arange(1.0, 9.0), requires_grad=False)
+        weights = model["w"]
+        optimizer = peer.Optimizer(swarm, model, torch.optim.SGD([weights], lr=LR), share_frozen=False)
+        generator = torch.Generator().manual_seed(runtime.rng().getrandbits(63))
+        while not optimizer.finished:
+            runtime.sleep(STEP_S)
+            gradient = weights.detach() - 1 + torch.randn(SHAPE, generator=generator)
+            weights.grad = self.gradients.get(name, lambda each: each)(gradient)
+            optimizer.step()
