@@ -23,7 +23,7 @@ DELAY_STEPS = 2.0
 """Number of a peer's steps that are added to the duration of its sweeps, because a delta waits for the next step."""
 
 AUXILIARY_GAIN = 2.5
-"""Factor by which an auxiliary peer shortens the sweeps of a peer whose upload is the limit, as far as their effect goes."""
+"""Factor by which an auxiliary peer multiplies the effect of the sweeps of a peer whose upload is the limit."""
 
 FIBER_RATIO = 8.0
 """A member with this many times a peer's upload serves it about as well as an auxiliary peer does."""

@@ -71,7 +71,8 @@ class AuxiliaryPlan:
         cores = math.ceil(self.received_bits_per_s / WEIGHTS_PER_CORE_S)
         return (
             f"an auxiliary peer (peer run appoint) would raise that to {self.speedup:.1f}, on a server with "
-            f"{counted(cores, 'core')}, {rate(sent_bits_per_s)} of upload and {size(round(daily_bytes))} of traffic per day"
+            f"{counted(cores, 'core')}, {rate(sent_bits_per_s)} of upload and {size(round(daily_bytes))} of "
+            "traffic per day"
         )
 
 

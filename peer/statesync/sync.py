@@ -9,6 +9,7 @@ States from the peer's own home are loaded by `resume`, `recovery` and `rollback
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
@@ -49,6 +50,8 @@ BUSY_S, MAX_BUSY_S = 600.0, 3600.0
 
 Peers that have already trained retry in the background instead of waiting.
 """
+
+OUTVOTED = Decision("keep", "outvoted", "the swarm has changed during the download")
 
 logger = logging.getLogger(__name__)
 
@@ -118,14 +121,10 @@ class StateSync:
         Raises:
             ConfigError: If no peer provides a state.
         """
-        while self._replica.is_auxiliary:  # Nobody would be there to start it again.
+        for _ in itertools.count() if self._replica.is_auxiliary else range(SEARCHES):  # A server is unattended.
             if await self.catch_up():
                 return
             self.check_same_model()
-            await asyncio.sleep(SEARCH_PAUSE_S)
-        for _ in range(SEARCHES):
-            if await self.catch_up():
-                return
             if self._members.network.is_isolated and not self._members.live:
                 break
             await asyncio.sleep(SEARCH_PAUSE_S)
@@ -278,26 +277,21 @@ class StateSync:
         max_wait_s = 2 * replica.status.step_s + max(STALL_S, self._run.exchange.max_lag * replica.status.round_s)
 
         def consider(cancelled: Callable[[], bool]) -> Decision:
-            if group is None:
-                return Decision("keep", "outvoted", "the swarm has changed during the download")
             # If the training loop has paused since the download, the state keeps its round and is replaced again.
-            began_s = replica.clock.now()
-            since_s = viewed_s if began_s - viewed_s <= max_wait_s else began_s
-            decision = self._replacer.consider(candidate.state, group, candidate.is_confirmed, cancelled)
+            since_s = viewed_s if replica.clock.now() - viewed_s <= max_wait_s else replica.clock.now()
+            decision = OUTVOTED
+            if group is not None:
+                decision = self._replacer.consider(candidate.state, group, candidate.is_confirmed, cancelled)
             # On a slow device, the swarm may complete further rounds while this peer evaluates and saves the models.
             round = round_after(replica.clock.round, replica.clock.now() - since_s, candidate.donor, replica)
             if decision.action != "keep" and round > replica.clock.round:
                 replica.set_round(round, replica.state.tokens)
-            return decision
-
-        def consider_and_log(cancelled: Callable[[], bool]) -> Decision:
-            decision = consider(cancelled)
             self._log_decision(decision, candidate, group)
             return decision
 
         try:
             with self._suspend_exchanges():
-                decision = await replica.queue.run(consider_and_log)
+                decision = await replica.queue.run(consider)
         finally:
             # A cancelled job may still adopt what it has measured, so no later download may write to the same file.
             await self.fetcher.delete()
