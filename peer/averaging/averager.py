@@ -269,7 +269,8 @@ class Averager:
 
     def _open_exchange(self, partner: Member) -> Exchange:
         exchange_id = runtime.rng().randbytes(EXCHANGE_ID_BYTES)
-        exchange = Exchange("initiator", partner.peer_id, exchange_id, record_expires_s=partner.expires_s)
+        is_auxiliary = self._members.is_auxiliary(partner.peer_id)
+        exchange = Exchange("initiator", partner.peer_id, exchange_id, is_auxiliary, record_expires_s=partner.expires_s)
         self._reserve(exchange, self._model.slice_bytes)
         self.pacer.record_offer(is_accepted=False)
         self._open.add(exchange)
@@ -300,7 +301,7 @@ class Averager:
             allowance_bits_per_s=self.pacer.allowance,
             summary=replace(self._replica.summary, fingerprint=None).to_wire(),
         )
-        if self._members.is_auxiliary(exchange.partner):
+        if exchange.is_auxiliary:
             offer.one_bit = self.pacer.download_allowance >= ONE_BIT_RATIO * self.pacer.allowance
             offer.lag_s = self._replica.outer.lag_steps * self._replica.status.step_s
             offer.accused.extend([each for each in self.trust.accused if not self._members.is_auxiliary(each)][:DEGREE])
@@ -395,8 +396,8 @@ class Averager:
 
     def _begin(self, exchange: Exchange, answer: Answer, own_weight: float, claimed_weight: float) -> None:
         """Start the protocol of an accepted exchange."""
-        is_auxiliary = self._members.is_auxiliary(exchange.partner)  # Its weight is not a claim about its speed.
-        weight = claimed_weight if is_auxiliary else self._replica.cap_weight(claimed_weight)
+        # The weight of an auxiliary peer is not a claim about its speed.
+        weight = claimed_weight if exchange.is_auxiliary else self._replica.cap_weight(claimed_weight)
         exchange.pull = partner_pull(own_weight, weight)
         exchange.slices = slices = list(answer.slices)
         exchange.revision = self._replica.status.revision
@@ -447,7 +448,7 @@ class Averager:
         self._reserve(exchange, exchange.bytes[0])
         if exchange.protocol is not None and not self._replica.is_auxiliary:
             self.pacer.bandwidth.add(exchange.partner, *exchange.protocol.upload)
-            if self._members.is_auxiliary(exchange.partner):
+            if exchange.is_auxiliary:
                 self.pacer.download.add(exchange.partner, *exchange.protocol.download)
         if exchange.driver is not None:
             # A failed exchange also counts, since the partner may have timed out because this peer computes slowly.

@@ -18,7 +18,7 @@ from peer.averaging.clipping import DeltaClipper
 from peer.averaging.delta import DeltaSample
 from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
-from peer.averaging.trust import Effect
+from peer.averaging.trust import AUXILIARY_BENEFIT, Effect
 from peer.core.state import SuppressOutOfMemory, is_out_of_memory
 from peer.replica.replica import Replica
 from peer.system import runtime
@@ -157,6 +157,6 @@ class DeltaQueue:
         is_partial = not math.isfinite(slope_before)
         slope = slope_after if is_partial else (slope_before + slope_after) / 2
         if math.isfinite(slope):
-            benefit = -exchange.sign * slope / exchange.sweeps
+            benefit = -exchange.sign * slope / exchange.sweeps / (AUXILIARY_BENEFIT if exchange.is_auxiliary else 1.0)
             effect = Effect(benefit, exchange.sweeps, exchange.pull, self._replica.state.step, is_partial)
             self._effects.append((exchange.partner, effect))

@@ -23,6 +23,7 @@ class Exchange:
 
     Attributes:
         role: "initiator" if this peer offered the exchange, otherwise "responder".
+        is_auxiliary: Whether the partner is an auxiliary peer.
         slices: The slices that no other exchange may use: at first the offered ones, then the agreed ones.
         sweeps: Fraction of the model that the agreed slices contain.
         size: Number of weights that the agreed slices contain.
@@ -45,6 +46,7 @@ class Exchange:
     role: str
     partner: str
     exchange_id: bytes
+    is_auxiliary: bool = False
     slices: Sequence[int] = ()
     sweeps: float = 0.0
     size: int = 0

@@ -92,9 +92,9 @@ class Matchmaker:
 
     def record_traffic(self, exchange: Exchange) -> None:
         """Record what an exchange has uploaded. An auxiliary peer that fails has had the turn that was meant for it."""
-        is_auxiliary = self._members.is_auxiliary(exchange.partner)
-        if exchange.applied or is_auxiliary:
-            self._uploads.append((is_auxiliary, exchange.bytes[0] if exchange.applied else exchange.reserved_bytes))
+        if exchange.applied or exchange.is_auxiliary:
+            size_bytes = exchange.bytes[0] if exchange.applied else exchange.reserved_bytes
+            self._uploads.append((exchange.is_auxiliary, size_bytes))
         if exchange.role == "initiator" and self._scores.is_relayed(exchange.partner):
             self._relay_free_s = runtime.monotonic() + 8 * exchange.bytes[0] / RELAYED_BITS_PER_S
 

@@ -36,6 +36,13 @@ MEMORY_SWEEPS = 4.0
 MARGIN = 1 / 3
 """Fraction by which a partner's benefit may be below the median without lowering its score."""
 
+AUXILIARY_BENEFIT = 0.5
+"""The benefit that is expected of an auxiliary peer, relative to that of other partners.
+
+The benefit is measured per unit of pull. That of an honest auxiliary peer is about two thirds of a neighbor's, because
+a one-bit reply captures less of the difference, and the last part of a long pull gains less than the first.
+"""
+
 TOLERANCE = 1e-4
 """Increase in the loss per sweep that does not count as harm.
 
