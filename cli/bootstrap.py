@@ -13,6 +13,7 @@ from peer.daemon.config import MODEL, Config
 from peer.identity import Identity
 from peer.net.addresses import BOOTSTRAP_PORT, is_loopback, parse_multiaddr
 from peer.net.join_link import JoinLink
+from peer.net.link_scope import Scope, scope_of
 from peer.storage.home import HOME, RENEW_S, Home
 from peer.system.signals import run_until_signal
 
@@ -79,6 +80,8 @@ def _describe_node(best: str, others: list[str], isolated: bool, link: JoinLink 
         lines += ["This node's other addresses:", *(f"  {address}" for address in others)]
     if _is_loopback(best):
         lines += ["These addresses are reachable only from this machine. Set a public address with --announce HOST."]
+    elif scope_of(best) is Scope.LOCAL_NETWORK:
+        lines += ["This is a private address. If the machine also has a public one, set it with --announce HOST."]
     if isolated and link is None:
         lines += ["No other bootstrap node is reachable; retrying."]
     return "\n".join(lines)

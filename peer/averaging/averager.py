@@ -281,6 +281,7 @@ class Averager:
 
         Slices are chosen only now, so that they are not blocked by a partner that is distant or unreachable.
         """
+        exchange.is_relayed = is_relayed
         self.scores.record_route(exchange.partner, is_relayed)
         free = self._open.slices_for(exchange.partner)
         quota = self._open.slice_quota(exchange.partner, [each for each in self._open if each is not exchange])

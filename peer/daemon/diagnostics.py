@@ -30,10 +30,11 @@ from peer.membership.amendment_store import CLIENT_ASKS, AmendmentStore
 from peer.membership.member_list import MemberList
 from peer.membership.organizer import own_peer_id
 from peer.monitoring.status import known_bootstraps, read_status
-from peer.net.base import BootstrapFailure, Network
+from peer.net.base import BootstrapFailure, Network, describe_isolation
 from peer.net.client import ClientOptions, client_session
 from peer.net.dht_time import clock_warning
-from peer.net.proxy import describe_proxy
+from peer.net.join_link import JoinLink
+from peer.net.link_scope import Scope, describe_scope, scope_of
 from peer.run import Run
 from peer.statesync.run_config import fetch_run_config
 from peer.storage.home import Home
@@ -175,10 +176,10 @@ async def check_swarm(network: Network, config: Config, report: Callable[[Findin
     home = Home(config.home)
     await _wait_while(lambda: network.is_isolated, BOOTSTRAP_TIMEOUT_S)
     if network.is_isolated:
-        advice = " ".join(each.detail for each in network.bootstrap_failures if each.found_key)
-        advice = advice or f"check your connection and firewall, or ask for a newer link.{describe_proxy()}"
-        raise ConfigError(f"the swarm is unreachable; {advice}")
+        raise ConfigError(f"the swarm is unreachable: {describe_isolation(network)}")
     report(check_bootstraps(config.bootstrap, network.bootstrap_failures))
+    if home.organizer_key.exists() and home.is_running and (link := read_status(home).link):
+        report(check_link(JoinLink.parse(link)))
     warning = clock_warning(time.time(), network.now())
     report(Finding("clock", "warning" if warning else "ok", warning or "in sync with the swarm"))
     if not home.is_running:  # The reachability of a running peer is reported by `peer status` instead.
@@ -229,6 +230,12 @@ def check_bootstraps(configured: Sequence[str], failures: Sequence[BootstrapFail
     if problems:
         return Finding("DHT", "warning", " ".join(each.detail for each in problems))
     return Finding("DHT", "ok", "connected")
+
+
+def check_link(link: JoinLink) -> Finding:
+    """Check from where an organizer's join link can be used."""
+    is_local = max(map(scope_of, link.bootstraps)) <= Scope.LOCAL_NETWORK
+    return Finding("link", "warning" if is_local else "ok", f"the join link {describe_scope(link.bootstraps)}")
 
 
 async def _find_run(network: Network, config: Config) -> Run:

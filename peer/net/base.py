@@ -17,6 +17,7 @@ from peer.core.member import Claims as Claims
 from peer.core.member import Member as Member
 from peer.errors import Refusal, Unreachable
 from peer.net.dht_keys import SwarmSize
+from peer.net.link_scope import describe_attempts
 from peer.net.proxy import describe_proxy
 from peer.wire.peer_pb2 import Abort, Message
 
@@ -68,6 +69,13 @@ class BootstrapFailure:
             "peers behind NAT may not find each other. Ask for a new join link or address, or ask the node's operator "
             "to restore its identity.key."
         )
+
+
+def describe_isolation(network: Network) -> str:
+    """Return the addresses that an isolated peer has tried, and what has to change."""
+    if impostors := [each.detail for each in network.bootstrap_failures if each.found_key]:
+        return " ".join(impostors)
+    return f"{describe_attempts([each.address for each in network.bootstrap_failures])}.{describe_proxy()}"
 
 
 async def dial_any(network: Network, addresses: Sequence[str]) -> Stream:
@@ -187,13 +195,16 @@ class Network(Protocol):
     def add_bootstraps(self, addresses: Sequence[str]) -> None:
         """Stay connected to further DHT nodes, given as multiaddrs. They may be offline at first."""
 
+    def set_paused(self, is_paused: bool) -> None:
+        """Stop or resume forwarding traffic and storing records for other peers."""
+
     @property
     def peer_id(self) -> str:
         """The id of this peer."""
 
     @property
     def transferred_bytes(self) -> int:
-        """Number of bytes sent and received on all streams so far."""
+        """Number of bytes sent and received so far, including those of the DHT and those relayed for other peers."""
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -201,7 +212,7 @@ class Network(Protocol):
 
     @property
     def bootstraps(self) -> tuple[str, ...]:
-        """Multiaddrs of this peer's DHT node, which other peers can pass to --bootstrap."""
+        """Multiaddrs of this peer's DHT node, which other peers can pass to --bootstrap. The first is preferred."""
 
     @property
     def is_isolated(self) -> bool:

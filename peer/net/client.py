@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from peer.errors import ConfigError
 from peer.identity import Identity
-from peer.net.base import Network, Stream
+from peer.net.base import Network, Stream, describe_isolation
 from peer.net.dht import KNOWN_FILE
 from peer.net.hivemind_node import PORTS_FILE
 from peer.net.limits import RateLimits
@@ -61,8 +61,6 @@ def client_session(options: ClientOptions, work: Callable[[Network], Awaitable[T
 
 async def _run(options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
     async with connect(options) as network:
-        if network.is_isolated:
-            logger.info("cannot reach the swarm; retrying (its nodes may be offline; otherwise, run peer doctor)")
         return await work(network)
 
 
@@ -77,9 +75,8 @@ async def connect(options: ClientOptions) -> AsyncIterator[Network]:
         network = InternetNetwork(identity, folder, options, options.limits)
         try:
             await network.start(refuse_stream)
-            for failure in network.bootstrap_failures:
-                if failure.found_key and network.is_isolated:
-                    logger.warning(failure.detail)
+            if network.is_isolated:
+                logger.warning("cannot reach the swarm, and retrying: %s", describe_isolation(network))
             yield network
         finally:
             await network.close()

@@ -5,6 +5,8 @@ records. The number of keys grows with the size of the swarm, so each node's sto
 reads a few random keys at a time (`peer.net.dht_keys`). A node accepts and stores a value only if it is valid and
 belongs to the given key.
 
+Only a *server* stores values. A node that cannot be dialed is a *client*, because nobody could read what it stores.
+
 The node recovers from failures automatically. If p2pd exits, it is restarted with the same key and port. Connections to
 unreachable bootstrap nodes are retried. The addresses of other nodes are saved, so that a swarm survives the loss of
 its bootstrap nodes.
@@ -179,6 +181,9 @@ MERGE_PEERS = 2
 """Number of known nodes outside the routing table that are contacted periodically to repair network partitions."""
 
 JOIN_TIMEOUT_S = 5.0
+STRAGGLER_S = 1.0
+"""Time for which a node waits for further nodes once one has answered. The others are tried again later."""
+
 ANSWER_TIMEOUT_S = 15.0
 READ_TIMEOUT_S = 8.0
 TICK_S = 1.0
@@ -232,6 +237,7 @@ class Dht:
         retry_s: Initial delay between reconnection attempts, in seconds.
         clock: Source of DHT time.
         secret: See `peer.net.network.Endpoint`.
+        is_server: Whether the node starts as a server. See `set_server`.
     """
 
     def __init__(
@@ -242,7 +248,9 @@ class Dht:
         retry_s: float = RETRY_S,
         clock: DhtClock | None = None,
         secret: str | None = "",
+        is_server: bool = True,
     ) -> None:
+        self.is_server = is_server
         self._secret = secret
         self._home = home
         self._bootstraps = [parse_multiaddr(text) for text in bootstraps]
@@ -254,7 +262,7 @@ class Dht:
         self._clock = clock or DhtClock()
         self._node: HivemindNode | None = None
         self._tasks: list[asyncio.Task[None]] = []
-        self._own_id = ""
+        self._earlier_bytes = 0
         self._sizes: defaultdict[str, SwarmSize] = defaultdict(SwarmSize)
         self._known: list[str] = []
         self._record_nodes: list[str] = []
@@ -285,6 +293,24 @@ class Dht:
     def is_isolated(self) -> bool:
         """Whether this node cannot reach any other node even though bootstrap nodes are configured."""
         return bool(self._bootstraps) and (self._node is None or not self._node.neighbors)
+
+    @property
+    def bootstraps(self) -> list[Multiaddr]:
+        """The addresses of the bootstrap nodes, starting with those that have answered."""
+        reached = self._node.reached if self._node else set()
+        return sorted(self._bootstraps, key=lambda each: each not in reached)
+
+    @property
+    def transferred_bytes(self) -> int:
+        """An estimate of the number of bytes that this node has sent and received."""
+        return self._earlier_bytes + (self._node.transferred_bytes if self._node else 0)
+
+    async def set_server(self, is_server: bool) -> None:
+        """Begin or cease to store values for other nodes."""
+        was_server, self.is_server = self.is_server, is_server
+        if self._node is not None and is_server != was_server:
+            self._node.set_server(is_server)
+            await self._node.find_neighbors(JOIN_TIMEOUT_S)
 
     @property
     def bootstrap_failures(self) -> tuple[BootstrapFailure, ...]:
@@ -324,9 +350,6 @@ class Dht:
             return []
         names, now_s = [f"{run_id}/{key}" for key in keys], self.now()
         found = await self._node.get(names, READ_TIMEOUT_S, math.inf if thorough else now_s + LIFE_S / 2)
-        # If this node is not reachable by other nodes, it stores only its own record.
-        own_only = [name for name, entries in found.items() if set(entries) == {self._own_id}]
-        found |= await self._node.get(own_only, READ_TIMEOUT_S)
         opened = [map(verified_record, entries.values()) for entries in found.values()]
         return [[record for record in records if record and record.expires_s > now_s] for records in opened]
 
@@ -350,9 +373,14 @@ class Dht:
         """
         tasks, self._tasks = self._tasks, []
         await cancel_tasks(tasks)
+        if self._node is not None:
+            await self._save_known(self._node)
+        await self._stop_node()
+
+    async def _stop_node(self) -> None:
+        self._earlier_bytes = self.transferred_bytes
         node, self._node = self._node, None
         if node is not None:
-            await self._save_known(node)
             await node.stop()
 
     async def _start_node(self) -> None:
@@ -369,6 +397,7 @@ class Dht:
             raise Unreachable(f"p2pd did not start on this machine within {STARTUP_TIMEOUT_S:g} s; try again") from None
         self.port, self.multiaddrs = node.port, node.multiaddrs
         self._bootstraps = [address for address in self._bootstraps if address.key != node.key]
+        node.set_server(self.is_server)
         self._node = node
         await self._join(node, self._bootstraps)
 
@@ -389,14 +418,8 @@ class Dht:
         pause_s, tries = self._retry_s, 0
         while True:
             node = self._node
-            if (
-                node is None
-                or await node.wait_for_exit(pause_s)
-                or await node.neighbor_addresses(ANSWER_TIMEOUT_S) is None
-            ):
-                self._node = None
-                if node is not None:
-                    await node.stop()
+            if node is None or not await _wait_and_check(node, pause_s):
+                await self._stop_node()
                 try:
                     await self._start_node()
                 # An OSError is raised if, for example, there are too many open files.
@@ -411,7 +434,8 @@ class Dht:
             # Keep retrying while any bootstrap node is disconnected, because it may belong to a separate partition of
             # the swarm.
             settled = self._node is not None and {each.key for each in self._bootstraps} <= self._node.neighbors
-            tries = 0 if settled else tries + 1
+            is_cut_off = self._node is not None and not self._node.neighbors and not self.is_server
+            tries = 0 if settled or is_cut_off else tries + 1
             pause_s = MAX_RETRY_S if settled else min(2**tries * self._retry_s, MAX_RETRY_S)
 
     async def _sync_clock_forever(self) -> None:
@@ -440,7 +464,6 @@ class Dht:
             True if at least one node accepted the record as new.
         """
         member = open_record(signed)
-        self._own_id = member.peer_id
         if self._node is None or member.expires_s <= self.now():
             return False
         return await self._node.store(_record_key(member), member.peer_id, signed, member.expires_s)
@@ -454,8 +477,29 @@ class Dht:
                 files.write_atomically(self._home / KNOWN_FILE, "".join(f"{line}\n" for line in known).encode("ascii"))
 
 
+async def _wait_and_check(node: HivemindNode, pause_s: float) -> bool:
+    """Wait, and return whether the node still works. The wait ends early if it loses its last neighbor."""
+    had_neighbors = False
+    for _ in range(ticks := math.ceil(pause_s / TICK_S)):
+        had_neighbors |= bool(node.neighbors)
+        if await node.wait_for_exit(pause_s / ticks):
+            return False
+        if had_neighbors and not node.neighbors:  # One late answer is enough for that if there is a single server.
+            break
+    return await node.neighbor_addresses(ANSWER_TIMEOUT_S) is not None
+
+
 async def _connect(node: HivemindNode, addresses: Iterable[Multiaddr]) -> bool:
-    return any(await asyncio.gather(*(node.connect(address, JOIN_TIMEOUT_S) for address in addresses)))
+    """Connect to nodes concurrently, and return whether any of them has answered."""
+    attempts = [asyncio.create_task(node.connect(address, JOIN_TIMEOUT_S)) for address in addresses]
+    try:
+        for attempt in asyncio.as_completed(attempts):
+            if await attempt:
+                await asyncio.wait(attempts, timeout=STRAGGLER_S)
+                return True
+        return False
+    finally:
+        await cancel_tasks(attempts)
 
 
 def read_known(path: Path) -> list[str]:

@@ -56,8 +56,11 @@ MAX_MESSAGE_BYTES = 4 << 20
 MAX_INCOMING_MESSAGE_BYTES = (1 << 20) + 4096
 """Maximum size of a message that the server accepts, in bytes. Clients never send more than one frame per message."""
 
-HANDSHAKE_TIMEOUT_S, IDLE_S = 10, 60
-"""Timeouts in seconds: `HANDSHAKE_TIMEOUT_S` for the handshake, and `IDLE_S` for idle connections."""
+HANDSHAKE_TIMEOUT_S, IDLE_S = 10, 240
+"""Timeouts in seconds: `HANDSHAKE_TIMEOUT_S` for the handshake, and `IDLE_S` for idle connections.
+
+On a thin uplink, minutes pass between two offers to the same neighbor. Some routers forget a connection after five.
+"""
 
 REUSE_S = 0.75 * IDLE_S
 """Time for which a client reuses an idle connection. After that, the server might be about to close it."""
@@ -305,7 +308,7 @@ def _max_connections() -> int:
 
 
 class _IdleConnection(NamedTuple):
-    address: str
+    name: str
     channel: Any
     since_s: float
 
@@ -317,13 +320,13 @@ class _ConnectionPool:
         self._idle: list[_IdleConnection] = []
         self._capacity = MAX_IDLE_CONNECTIONS
 
-    async def put(self, address: str, channel: Any) -> None:
-        self._idle.append(_IdleConnection(address, channel, time.time()))  # A monotonic clock omits a system sleep.
+    async def put(self, name: str, channel: Any) -> None:
+        self._idle.append(_IdleConnection(name, channel, time.time()))  # A monotonic clock omits a system sleep.
         await self._trim()
 
-    async def take(self, address: str) -> Any | None:
-        """Remove and return a working connection to an address, if there is one."""
-        while found := [each for each in self._idle if each.address == address]:
+    async def take(self, name: str) -> Any | None:
+        """Remove and return a working connection with this name, if there is one."""
+        while found := [each for each in self._idle if each.name == name]:
             self._idle.remove(idle := found[-1])
             if time.time() - idle.since_s < REUSE_S and idle.channel.get_state() is grpc.ChannelConnectivity.READY:
                 return idle.channel
@@ -393,15 +396,25 @@ class GrpcTransport:
         """Return this peer's address as "KEY@host:port", using the server's port if `port` is not given."""
         return with_key(self._public_key, format_address(host, port or self.port))
 
-    async def dial(self, address: str, timeout_s: float, reuse: bool = True) -> OutboundStream:
-        """Open a stream to "KEY@host:port". If `reuse` is False, the connection ends with the stream.
+    async def dial(self, address: str, timeout_s: float) -> OutboundStream:
+        """Open a stream to "KEY@host:port", on an idle connection if there is one.
 
         Raises:
             Unreachable: If the peer does not respond or has the wrong key.
         """
-        channel = await self._pool.take(address) or await self.connect(address, timeout_s)
-        keep = partial(self._pool.put, address) if reuse else None
-        return OutboundStream(channel, self._outbound, self._limits, keep)
+        return await self.reuse(address) or await self.open(address, timeout_s, address)
+
+    async def open(self, address: str, timeout_s: float, name: str | None) -> OutboundStream:
+        """Like `dial`, but on a new connection. It is kept for `reuse` under `name`, or ends with the stream."""
+        return self._stream(await self.connect(address, timeout_s), name)
+
+    async def reuse(self, name: str) -> OutboundStream | None:
+        """Open a stream on an idle connection, or return None if none has been kept under this name."""
+        channel = await self._pool.take(name)
+        return None if channel is None else self._stream(channel, name)
+
+    def _stream(self, channel: Any, name: str | None) -> OutboundStream:
+        return OutboundStream(channel, self._outbound, self._limits, partial(self._pool.put, name) if name else None)
 
     async def connect(self, address: str, timeout_s: float) -> Any:
         """Return a gRPC channel to "KEY@host:port" on a dedicated connection.

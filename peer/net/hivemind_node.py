@@ -28,6 +28,7 @@ from contextlib import AsyncExitStack, closing, contextmanager, nullcontext, sup
 from pathlib import Path
 from typing import Any
 
+import psutil
 from google.protobuf.message import DecodeError
 
 from peer.core.access import has_ticket, make_ticket
@@ -287,6 +288,7 @@ class HivemindNode:
     Attributes:
         wrong_keys: Maps each address at which another node answered the last connection attempt to that node's key.
         bootstrap_ids: Maps the key of each bootstrap node that has answered to the id of the peer that runs it.
+        reached: The addresses of bootstrap nodes that have answered.
     """
 
     def __init__(self, p2p: Any, dht: Any, port: int, clock: DhtClock, cleanup: AsyncExitStack) -> None:
@@ -297,6 +299,8 @@ class HivemindNode:
         self.multiaddrs: tuple[str, ...] = tuple(f"{address}/p2p/{self.key}" for address in p2p._visible_maddrs)
         self.wrong_keys: dict[Multiaddr, str] = {}
         self.bootstrap_ids: dict[str, str] = {}
+        self.reached: set[Multiaddr] = set()
+        self._io_bytes = 0
         self._p2p = p2p
         self._cleanup = cleanup
         self._dht = dht
@@ -366,6 +370,32 @@ class HivemindNode:
         """Key hashes of the nodes in the routing table."""
         return frozenset(peer.to_base58() for peer in self._dht.protocol.routing_table.peer_id_to_uid)
 
+    @property
+    def transferred_bytes(self) -> int:
+        """An estimate of the node's traffic, or 0 where the operating system does not count a process's I/O.
+
+        p2pd reads each message from one socket and writes it to another. Counting it twice roughly covers the headers.
+        """
+        with suppress(psutil.Error, AttributeError, NotImplementedError):
+            if not self._died.done():
+                counters = psutil.Process(self.pid).io_counters()
+                self._io_bytes = counters.read_chars + counters.write_chars
+        return self._io_bytes
+
+    def set_server(self, is_server: bool) -> None:
+        """Switch hivemind's client mode. A client sends no node id, so that other nodes store no values on it."""
+        protocol = self._dht.protocol
+        protocol.client_mode = not is_server
+        protocol.node_info = type(protocol.node_info)(node_id=self._dht.node_id.to_bytes() if is_server else b"")
+        if not is_server:
+            protocol.storage.clear()  # Nobody renews these values, and they would end lookups early.
+
+    async def find_neighbors(self, timeout_s: float) -> None:
+        """Look up the nodes closest to this one, which makes a server known to them. This method never raises."""
+        with suppress(*self._failures), self._clock.use():
+            async with asyncio.timeout(timeout_s):
+                await self._dht.find_nearest_nodes([self._dht.node_id])
+
     async def connect(self, address: Multiaddr, timeout_s: float) -> bool:
         """Connect to the node at the given address and then to that node's neighbors.
 
@@ -400,6 +430,9 @@ class HivemindNode:
         if node_id is None:
             return False
         await self._dht.protocol.update_routing_table(node_id, peer)
+        self._dht.blacklist.register_success(peer)
+        if address.key in self._dht.protocol.credentials.bootstraps:
+            self.reached.add(address)
         await self._dht.find_nearest_nodes([self._dht.node_id])
         return True
 
@@ -461,7 +494,10 @@ class HivemindNode:
         """
         with suppress(*self._failures), self._clock.use():
             async with asyncio.timeout(STORE_TIMEOUT_S):
-                return bool(await self._dht.store(key, value, expires_s, subkey=subkey, beam_size=BEAM))
+                is_client = self._dht.protocol.client_mode
+                return bool(
+                    await self._dht.store(key, value, expires_s, subkey, beam_size=BEAM, exclude_self=is_client)
+                )
         return False
 
     async def get(
@@ -512,6 +548,8 @@ def _limited_protocol(base: Any) -> Any:
     async def rpc_find(self: Any, request: Any, context: Any) -> Any:
         if len(request.keys) > MAX_REQUESTED_KEYS:
             raise ValueError(f"{len(request.keys)} keys were requested; the limit is {MAX_REQUESTED_KEYS}")
+        if not request.peer.node_id:  # The caller may have been a server until now.
+            await self.update_routing_table(None, context.remote_id, responded=False)
         return await base.rpc_find(self, request, context)
 
     @functools.wraps(base.rpc_ping)

@@ -27,7 +27,7 @@ from peer.net.addresses import (
     parse_multiaddr,
     parse_peer,
 )
-from peer.net.reachability import local_hosts
+from peer.net.interfaces import local_hosts
 
 SERVICE = "_peerloom._tcp.local."
 MAX_LAN_PEERS = 64

@@ -10,7 +10,7 @@ tried in order:
 - "relayed": The relay forwards all traffic between the peers.
 
 In all three cases, gRPC connects to a loopback port, from which the traffic is forwarded to the other peer's server.
-TLS and the layers above it work just as they do on a direct connection.
+TLS and the layers above it work just as they do on a direct connection. A connection that needs no relay is reused.
 """
 
 from __future__ import annotations
@@ -65,8 +65,8 @@ A limit is needed because any host can connect to the port.
 RELAY_ONLY_S = 600.0
 """Time to wait after a failed hole punching attempt before trying again with the same peer, in seconds."""
 
-MAX_ANSWERS = 16
-"""Maximum number of invitations handled concurrently."""
+MAX_ANSWERS = 64
+"""Maximum number of connections that a peer has been invited to. Each inviting peer may keep idle ones for reuse."""
 
 
 class TcpPipe:
@@ -112,11 +112,15 @@ class RelayConnection:
         host: The relay's host.
         port: Local port of the connection.
         metadata: The gRPC metadata of each call.
+
+    Attributes:
+        refusal: Why the relay forwards nothing, or an empty string. It is known once `connect` has returned.
     """
 
     def __init__(self, channel: Any, host: str, port: int, metadata: Any = None) -> None:
         self._metadata = metadata
         self.stub = RelayStub(channel)
+        self.refusal = ""
         self._host = host
         self.port = port
         self._channel = channel
@@ -138,6 +142,7 @@ class RelayConnection:
             raise Unreachable("the other peer did not connect to the relay") from error
         if first is EOF:
             raise Unreachable(printable(await self._call.details() or "the relay closed the connection"))
+        self.refusal = printable(first.refusal)
         return str(first.seen)
 
     def check(self, address: str) -> None:
@@ -325,21 +330,25 @@ class NatTraversal:
         if relay is None:
             return await self._transport.dial(address, timeout_s)
         public_key, *_ = parse_peer(address)
+        peer_id = peer_id_of(public_key)
+        if (stream := await self._transport.reuse(peer_id)) is not None:
+            return stream
         try:
             async with asyncio.timeout(timeout_s):
-                pipe, route = await self._reach(peer_id_of(public_key), relay)
+                pipe, route = await self._reach(peer_id, relay)
                 # An idle connection would occupy one of the relay's few slots.
-                stream = await self._transport.dial(self._forward(public_key, pipe), timeout_s, reuse=False)
+                name = None if route == "relayed" else peer_id
+                stream = await self._transport.open(self._forward(public_key, pipe), timeout_s, name)
         except TimeoutError:
             raise Unreachable(f"no route to the peer was found within {timeout_s:g} s") from None
         except OSError as error:
             raise Unreachable(f"this machine cannot open a connection: {error.strerror}") from error
         stream.is_relayed = route == "relayed"
-        logger.debug("connected to %s: %s", peer_id_of(public_key)[:8], route)
+        logger.debug("connected to %s: %s", peer_id[:8], route)
         return stream
 
-    async def dial_back(self, observer: str, port: int) -> DialBackResponse:
-        """Ask the peer at `observer` to test whether this peer is reachable on the given port.
+    async def dial_back(self, observer: str, port: int, dht_port: int = 0) -> DialBackResponse:
+        """Ask the peer at `observer` to test whether this peer is reachable on the given ports.
 
         Raises:
             Unreachable: If the observer does not answer.
@@ -347,7 +356,7 @@ class NatTraversal:
         channel = await self._transport.connect(observer, ANSWER_TIMEOUT_S)
         try:
             answer: DialBackResponse = await RelayStub(channel).DialBack(
-                DialBackRequest(port=port), timeout=ANSWER_TIMEOUT_S, metadata=self._metadata
+                DialBackRequest(port=port, dht_port=dht_port), timeout=ANSWER_TIMEOUT_S, metadata=self._metadata
             )
             parse_address(answer.seen)
             return answer
@@ -404,6 +413,8 @@ class NatTraversal:
                 if (punched := await HolePunch(seen, connection.port, token, True).run()) is not None:
                     return punched, "punched"
                 self._relay_only[peer_id] = None
+            if connection.refusal:
+                raise Unreachable(f"hole punching has failed, and nothing can be relayed: {connection.refusal}")
             keep = True
             return connection, "relayed"
         except PIPE_ERRORS as error:

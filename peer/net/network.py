@@ -25,6 +25,7 @@ from peer.net.addresses import (
     parse_address,
     parse_announce,
     parse_multiaddr,
+    parse_peer,
     split_relay,
 )
 from peer.net.base import BootstrapFailure, Member, Reachability, Serve, Stream, cancel_tasks, wait_for_event
@@ -32,10 +33,11 @@ from peer.net.dht import Dht, sign_record, verified_record
 from peer.net.dht_keys import SwarmSize
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.hivemind_node import load_ports, save_ports
+from peer.net.interfaces import local_hosts, source_host, vpn_hosts
 from peer.net.lan_discovery import Announcement, LanDiscovery, is_own_address, own_host
 from peer.net.limits import RateLimits
 from peer.net.nat_traversal import NatTraversal
-from peer.net.reachability import ReachabilityMonitor, local_hosts, source_host
+from peer.net.reachability import ReachabilityMonitor
 from peer.net.relay import RelayServer
 from peer.system.files import write_atomically
 from peer.system.tasks import start_service
@@ -57,6 +59,7 @@ Because packets are often lost on Wi-Fi, the timeout allows enough time to send 
 """
 
 LAN_DIAL_TIMEOUT_S = 2.0
+MAX_VPNS = 2
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +73,7 @@ class Endpoint:
         port: Port of the gRPC server. The DHT uses `port + 1`. If 0, the peer reuses the ports from its previous
             session when possible and otherwise selects free ports.
         announce: HOST or HOST:PORT to advertise when a router forwards both ports to this machine.
-        dht_first: If True, the DHT uses `port` and the gRPC server uses `port + 1`.
+        dht_first: Whether this is a public server, whose DHT node uses `port` and whose gRPC server uses `port + 1`.
         lan: Whether to discover peers on the local network. This has no effect if all bootstrap nodes are on this
             machine.
         listen: IP address to which both ports are bound. If None, the peer listens on all interfaces.
@@ -119,12 +122,21 @@ class InternetNetwork:
         host, announced_port = parse_announce(announce) if announce else (LOOPBACK, None)
         outside, dht_outside = _two_ports(announced_port or 0, endpoint.dht_first)
         self._host = host
+        self._vpn_hosts: list[str] = []
         self._announce = (host, outside or None) if announce else None
         self._limits = limits or RateLimits()
         self._transport = GrpcTransport(identity, limits=self._limits)
         self._secret = endpoint.secret or ""
         self._ticket = make_ticket(self._secret, self.peer_id)
-        self._dht = Dht(home, bootstraps, (host, dht_outside) if announce else None, secret=endpoint.secret)
+        self._is_public = endpoint.dht_first
+        self._dht_outside = dht_outside
+        self._dht = Dht(
+            home,
+            bootstraps,
+            (host, dht_outside) if announce else None,
+            secret=endpoint.secret,
+            is_server=endpoint.dht_first or not bootstraps,
+        )
         self._relay = RelayServer(self._transport, self._limits.relay_bits_per_s, self._secret)
         self._traversal = NatTraversal(self._transport, self._relay, self._ticket)
         self._monitor = ReachabilityMonitor(
@@ -156,9 +168,7 @@ class InternetNetwork:
             undo.push_async_callback(self.close)
             port, dht_port = self._ports if any(self._ports) else await asyncio.to_thread(load_ports, self._home)
             await self._transport.start(lambda stream: self._serve(stream), port, self._relay, self._listen)
-            if self._announce is None:
-                self._host = self._listen or await _own_host(self._bootstraps)
-            elif not await _is_resolvable(self._host):
+            if self._announce is not None and not await _is_resolvable(self._host):
                 logger.warning(
                     "the announced name '%s' cannot be resolved from this machine, so other peers may be unable to "
                     "connect; check the spelling of --announce and the name's DNS record",
@@ -166,12 +176,14 @@ class InternetNetwork:
                 )
             await self._dht.start(dht_port, self._listen)
             await asyncio.to_thread(save_ports, self._home, self._transport.port, self._dht.port)
-            self._tasks = [start_service(self._monitor.run()), start_service(self._advertise())]
+            await self._find_hosts()
+            self._monitor.dht_port = self._dht_outside or self._dht.port
+            self._tasks = [start_service(self._monitor.run(self._choose_dht_mode)), start_service(self._advertise())]
             if self._lan is not None:
                 self._tasks.append(start_service(self._lan.run()))
                 if self._dht.is_isolated or not self._bootstraps:
                     await wait_for_event(self._lan.searched, LAN_SEARCH_S)
-            if not self._dht.is_isolated:  # avoid starting with an address that other peers cannot dial
+            if not self._is_client:  # avoid starting with an address that other peers cannot dial
                 await wait_for_event(self._monitor.measured, MEASURE_TIMEOUT_S)
             undo.pop_all()
 
@@ -181,24 +193,36 @@ class InternetNetwork:
             with suppress(ConfigError):
                 self._dht.add_bootstrap(parse_multiaddr(address))
 
+    def set_paused(self, is_paused: bool) -> None:
+        """Stop or resume forwarding traffic for other peers. An entry node keeps introducing them to each other."""
+        self._relay.is_paused = is_paused
+        if self._tasks:
+            self._tasks = [*(each for each in self._tasks if not each.done()), start_service(self._choose_dht_mode())]
+
     @property
     def transferred_bytes(self) -> int:
-        """Number of bytes sent and received on all streams so far, including streamed datasets."""
-        return self._limits.sent_bytes + self._limits.received_bytes
+        """Number of bytes sent and received so far: on streams, for datasets, for other peers and by the DHT."""
+        limits = self._limits
+        return limits.sent_bytes + limits.received_bytes + 2 * self.relayed_bytes + self._dht.transferred_bytes
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """The peer's verified addresses, or its local or announced address if none has been verified yet."""
+        """The peer's verified addresses, or its local, VPN or announced addresses if none has been verified yet."""
         if self._monitor.addresses:
             return self._monitor.addresses
         port = self._announce[1] if self._announce else None
-        return (self._transport.address(self._host, port),)
+        return tuple(self._transport.address(host, port) for host in dict.fromkeys([self._host, *self._vpn_hosts]))
 
     @property
     def bootstraps(self) -> tuple[str, ...]:
-        """Multiaddrs of the DHT node, starting with the announced address."""
-        first = format_transport(self._host, self._dht.port)
-        return tuple(sorted(self._dht.multiaddrs, key=lambda text: not text.startswith(f"{first}/")))
+        """Multiaddrs of the DHT node, starting with the verified, announced or local address."""
+        if self._announce or not self._dht.multiaddrs:
+            return self._dht.multiaddrs
+        key = parse_multiaddr(self._dht.multiaddrs[0]).key
+        verified = () if is_loopback(self._host) else self._monitor.dht_hosts.values()
+        hosts = [*verified, self._host, *self._vpn_hosts]
+        preferred = [f"{format_transport(host, self._dht.port)}/p2p/{key}" for host in hosts]
+        return tuple(dict.fromkeys([*preferred, *self._dht.multiaddrs]))
 
     @property
     def is_isolated(self) -> bool:
@@ -253,7 +277,18 @@ class InternetNetwork:
         found = await self._dht.members(run_id, everyone, including)
         for member in found:
             self._check_key(member)
-        return found
+        return list(map(self._with_nearest_first, found))
+
+    def _with_nearest_first(self, member: Member) -> Member:
+        """Put a member's VPN address first if this peer has joined through that VPN."""
+        if len(member.addresses) < 2 or self._host not in self._vpn_hosts:
+            return member
+
+        def is_elsewhere(address: str) -> bool:
+            host = parse_peer(split_relay(address)[0])[1]
+            return ip_version(host) is None or source_host(host) != self._host
+
+        return replace(member, addresses=tuple(sorted(member.addresses, key=is_elsewhere)))
 
     def _check_key(self, found: Member) -> None:
         """Check whether a record shows that another daemon is using this peer's key.
@@ -273,7 +308,8 @@ class InternetNetwork:
 
     def open_record(self, signed: bytes) -> Member | None:
         """Return the content of a signed record, or None if the record is invalid."""
-        return verified_record(signed)
+        member = verified_record(signed)
+        return member and self._with_nearest_first(member)
 
     def swarm_size(self, run_id: str) -> SwarmSize:
         """Return the estimated number of live peers in a run."""
@@ -301,7 +337,24 @@ class InternetNetwork:
         node = Multiaddr("ip4", host, self._dht.port, self._dht.multiaddrs[0].rpartition("/")[2])
         return Announcement(self._transport.address(host), node)
 
-    # ------------------------------------------------------------------ relays
+    async def _find_hosts(self) -> None:
+        """Look up this machine's addresses, which may have changed or may have been unknown at startup."""
+        if self._announce is None:
+            found = self._listen or await _own_host(self._dht.bootstraps)
+            self._host = self._host if is_loopback(found) and not self._listen else found  # It may be offline.
+            self._vpn_hosts = [] if self._listen or is_loopback(self._host) else vpn_hosts()[:MAX_VPNS]
+
+    # ------------------------------------------------------------------ services for other peers
+
+    @property
+    def _is_entry(self) -> bool:
+        """Whether other peers depend on this node, because it is a public server or has no bootstrap node itself."""
+        return self._is_public or not self._dht.bootstraps
+
+    async def _choose_dht_mode(self) -> None:
+        """Store records only if other nodes can read them. On a private network, nobody can check that."""
+        is_reachable = bool(self._monitor.dht_hosts) or not self._monitor.has_observers
+        await self._dht.set_server(self._is_entry or (is_reachable and not (self._is_client or self._relay.is_paused)))
 
     async def _relays(self) -> list[str]:
         """Return the addresses of the members and bootstrap nodes that act as relays, or else those of any relays."""
@@ -312,14 +365,13 @@ class InternetNetwork:
 
     async def _advertise(self) -> None:
         """Advertise this peer as a relay for as long as it is directly reachable by other peers."""
+        await self._monitor.measured.wait()
         while True:
-            # Look up the local address again, because it may have changed or may have been unknown at startup.
-            if self._announce is None:
-                found = self._listen or await _own_host(self._bootstraps)
-                self._host = self._host if is_loopback(found) else found  # keep the last address while offline
+            await self._find_hosts()
             route = self.reachability.route
-            assumed = route == "unknown" and is_routable(self._host)
-            if self._relay.is_open and (route in ("direct", "mapped") or assumed):
+            assumed = route == "unknown" and is_routable(self._host) and self._dht.is_server
+            is_offered = self._relay.is_open and (self._is_entry or not self._relay.is_paused)
+            if is_offered and (route in ("direct", "mapped") or assumed):
                 # Update the estimated number of relays, which determines the DHT key of this record.
                 await self._dht.members(RELAYS)
                 end_s, node = self.now() + RELAY_LIFE_S, self.bootstraps[0]

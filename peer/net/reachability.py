@@ -5,6 +5,8 @@ For each IP version, the first working route is used:
 - "direct": Other peers connect to this peer's external address on either the listening port or the announced port.
 - "mapped": Other peers connect to a port that the router forwards to this peer through a UPnP port mapping.
 - "relayed": This peer registers with a few relays, which forward invitations to it (`peer.net.nat_traversal`).
+
+A direct route needs one open port. The DHT node has a second one, which only a node that stores records has to open.
 """
 
 from __future__ import annotations
@@ -12,17 +14,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import socket
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from ipaddress import IPv4Address
-from typing import Any
+from typing import Any, NamedTuple
 
 from peer.errors import Unreachable, printable
 from peer.net.addresses import ip_version, is_routable, location_of, parse_address, parse_peer
 from peer.net.base import Reachability, cancel_tasks, wait_for_event
 from peer.net.grpc_transport import GrpcTransport
+from peer.net.interfaces import local_hosts
 from peer.net.nat_traversal import NatTraversal
 from peer.system.tasks import start_service
 
@@ -32,16 +34,10 @@ CHECK_S, RETRY_S = 600.0, 10.0
 TICK_S = 2.0
 REGISTER_TIMEOUT_S = 10.0
 OBSERVERS = 3
-"""Maximum number of peers that are asked to dial this peer. The check stops after two successful attempts."""
+"""Number of peers that are asked to dial this peer. The check ends after two successful attempts."""
 
 RELAYS = 2
 """Number of simultaneous relay registrations per IP version."""
-
-ROUTE_PROBES = {4: "198.51.100.1", 6: "2001:db8::1"}
-"""Target address for each IP version, used to find the default route.
-
-These addresses are reserved for documentation, so they do not belong to any local network.
-"""
 
 LEASE = timedelta(hours=1)
 GATEWAY_SEARCH_S, MAPPING_TIMEOUT_S = 3, 10.0
@@ -50,22 +46,18 @@ ANY = IPv4Address(0)
 _ORDER = ("direct", "mapped", "relayed", "unknown", "none")
 
 
-def source_host(target: str) -> str:
-    """Return the local address that this machine would use to reach an IP address, without sending any packets.
+class Observation(NamedTuple):
+    """The result of asking other peers to dial this one.
 
-    Returns:
-        The local address, or an empty string if there is no route to the target.
+    Attributes:
+        host: This peer's external host, or an empty string if nobody has answered.
+        refused: Why this peer cannot be dialed there, or an empty string if it can.
+        is_dht_reachable: Whether its DHT node can be dialed there too.
     """
-    family = socket.AF_INET6 if ":" in target else socket.AF_INET
-    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.connect((target, 9))
-        return str(probe.getsockname()[0])
-    return ""
 
-
-def local_hosts() -> dict[int, str]:
-    """Return a mapping from each available IP version to this machine's address on the default route."""
-    return {version: host for version, target in ROUTE_PROBES.items() if (host := source_host(target))}
+    host: str
+    refused: str = ""
+    is_dht_reachable: bool = False
 
 
 class ReachabilityMonitor:
@@ -82,6 +74,9 @@ class ReachabilityMonitor:
     Attributes:
         reachability: The result of the latest reachability check.
         addresses: Verified addresses of this peer, in order of preference.
+        dht_port: The external port of this peer's DHT node. The caller sets it before `run`.
+        dht_hosts: For each IP version, the host at which that port has been reached.
+        has_observers: Whether the latest check has found any peer to ask. There are none on a private network.
     """
 
     def __init__(
@@ -94,6 +89,9 @@ class ReachabilityMonitor:
     ) -> None:
         self.reachability = Reachability("unknown", "no peer is available for the check yet")
         self.addresses: tuple[str, ...] = ()
+        self.dht_port = 0
+        self.dht_hosts: dict[int, str] = {}
+        self.has_observers = True
         self._transport, self._traversal, self._find_relays = transport, traversal, find_relays
         self._announce, self._port_mapping = announce, port_mapping
         self._random = random.Random()
@@ -103,15 +101,17 @@ class ReachabilityMonitor:
         self._relay_lost = asyncio.Event()
         self.measured = asyncio.Event()
 
-    async def run(self) -> None:
-        """Measure reachability periodically until cancelled."""
+    async def run(self, on_measured: Callable[[], Awaitable[None]]) -> None:
+        """Measure reachability periodically until cancelled, and await `on_measured` after each measurement."""
         while True:
             self._relay_lost.clear()
             hosts = await asyncio.to_thread(local_hosts)
             await self._measure(hosts)
+            await on_measured()
             self.measured.set()
             if self.reachability.route in ("relayed", "mapped") and await self._map_port(hosts.get(4)):
                 await self._measure(hosts)
+                await on_measured()
             await self._wait(CHECK_S if self.reachability.route in ("direct", "mapped", "relayed") else RETRY_S, hosts)
 
     async def close(self) -> None:
@@ -133,12 +133,11 @@ class ReachabilityMonitor:
 
     async def _measure(self, hosts: dict[int, str]) -> None:
         """Find a route for each IP version that is available on this machine."""
-        relays = await self._find_relays()
-        versions = {
-            relay: ip_version(parse_peer(relay)[1]) or 4 for relay in relays
-        }  # A host name is dialed over IPv4.
-        usable = [[relay for relay in relays if versions[relay] == version] for version in hosts]
-        found = [await self._measure_with(each) for each in usable if each]
+        relays = list(dict.fromkeys([*await self._find_relays(), *self._registered]))
+        usable = {version: [each for each in relays if _version_of(each) == version] for version in hosts}
+        self.has_observers = any(usable.values())
+        self.dht_hosts = {version: host for version, host in self.dht_hosts.items() if usable.get(version)}
+        found = [await self._measure_with(each) for each in usable.values() if each]
         found.sort(key=lambda each: _ORDER.index(each[0].route))
         self.reachability = found[0][0] if found else Reachability("unknown", "no peer is available for the check yet")
         self.addresses = tuple(address for _, addresses in found for address in addresses)
@@ -154,53 +153,68 @@ class ReachabilityMonitor:
         observers = self._random.sample(relays, min(OBSERVERS, len(relays)))
         refused = ""
         for port in (self._transport.port, announced) if self._mapped else (announced,):
-            host, refused = await self._ask(observers, port)
+            host, refused, is_dht_reachable = await self._ask(observers, port)
             if not host:
                 # The result is inconclusive because the relays may have just gone offline.
                 return Reachability("unknown", f"no relay is reachable: {refused}"), []
+            self.dht_hosts.pop(_version_of(relays[0]), None)
+            if is_dht_reachable:
+                self.dht_hosts[_version_of(relays[0])] = host
             if not refused:
                 address = self._transport.address(host, port)
                 if self._mapped and port == self._transport.port:
                     detail = f"this peer accepts inbound connections: the router forwards port {port} via UPnP"
                     return Reachability("mapped", detail), [address]
-                return Reachability("direct", "this peer accepts inbound connections"), [address]
+                detail = "this peer accepts inbound connections"
+                if not is_dht_reachable:
+                    detail += f" on port {port}; others can join through it only if port {self.dht_port} is open too"
+                return Reachability("direct", detail), [address]
         registered = await self._register(relays)
         if not registered:
             return Reachability("none", f"inbound connections fail ({refused}), and no relay is available"), []
         key = self._transport.address().partition("@")[0]
         detail = (
-            f"a router or firewall blocks inbound connections ({refused}), so other peers connect through relays; "
-            f"forward port {self._transport.port} to this machine for direct connections"
+            "a router or firewall blocks inbound connections, so other peers use hole punching or a relay. Forward TCP "
+            f"port {self._transport.port} for direct connections, and port {self.dht_port} too to let others join "
+            "through this peer"
         )
         addresses = [f"{key}@{location_of(relay)}/{relay.partition('@')[0]}" for relay in registered]
         return Reachability("relayed", detail), addresses
 
-    async def _ask(self, observers: Sequence[str], port: int) -> tuple[str, str]:
-        """Ask other peers to connect to the given port, then return this peer's external host and any failure reason.
+    async def _ask(self, observers: Sequence[str], port: int) -> Observation:
+        """Ask other peers to connect to the given port, all at once so that one that has vanished delays no other.
 
         A host is accepted if two peers confirm it, or if at least half of the responding peers confirm it and none of
         them reports a different host. This rule prevents a single faulty peer from causing an incorrect address to be
         announced.
         """
-        refused, answers = "no peer answered", list[tuple[str, bool]]()
-        for observer in observers:
-            try:
-                answer = await self._traversal.dial_back(observer, port)
-            except Unreachable as error:
-                refused = refused if answers else str(error)
-                continue
-            host = self._announce[0] if self._announce else parse_address(answer.seen)[0]
-            if not answer.reachable:
-                refused = printable(answer.detail) or "no reason given"
-            elif (host, True) in answers:
-                return host, ""
-            answers.append((host, answer.reachable))
-        reached = [host for host, is_reachable in answers if is_reachable]
-        if reached and 2 * len(reached) >= len(answers) and len({host for host, _ in answers}) == 1:
-            return reached[0], ""
+        silence, answers = "no peer answered", list[Observation]()
+        requests = [asyncio.create_task(self._observe(observer, port)) for observer in observers]
+        try:
+            for request in asyncio.as_completed(requests):
+                try:
+                    answer = await request
+                except Unreachable as error:
+                    silence = str(error)
+                    continue
+                if not answer.refused and any(each.host == answer.host and not each.refused for each in answers):
+                    return answer
+                answers.append(answer)
+        finally:
+            await cancel_tasks(requests)
+        reached = [each for each in answers if not each.refused]
+        if reached and 2 * len(reached) >= len(answers) and len({each.host for each in answers}) == 1:
+            return reached[0]
         if reached and len(reached) == len(answers):
-            return reached[0], "other peers report different addresses"
-        return next((host for host, is_reachable in answers if not is_reachable), ""), refused
+            return Observation(reached[0].host, "other peers report different addresses")
+        return next((each for each in answers if each.refused), Observation("", silence))
+
+    async def _observe(self, observer: str, port: int) -> Observation:
+        answer = await self._traversal.dial_back(observer, port, self.dht_port)
+        host = self._announce[0] if self._announce else parse_address(answer.seen)[0]
+        if not answer.reachable:
+            return Observation(host, printable(answer.detail) or "no reason given")
+        return Observation(host, "", answer.dht_reachable)
 
     async def _map_port(self, host: str | None) -> bool:
         """Request or renew a port mapping, and return whether a new mapping was created."""
@@ -237,6 +251,11 @@ class ReachabilityMonitor:
             await self._traversal.register(relay, ready)
         if self._registered.pop(relay, None) is not None:
             self._relay_lost.set()
+
+
+def _version_of(relay: str) -> int:
+    """Return the IP version over which a relay is dialed. For a host name, this is IPv4."""
+    return ip_version(parse_peer(relay)[1]) or 4
 
 
 async def _find_gateway(host: str) -> Any:

@@ -8,6 +8,7 @@
     bytes ◄──────────────────────────────────────────────────► bytes
 
 After receiving each other's external addresses, both peers try to connect without the relay (`peer.net.nat_traversal`).
+A relay that is full or paused still introduces peers in this way, and tells them that it will forward nothing.
 The relayed traffic is a TLS connection between A and B, so the relay can neither read nor modify it. The relay
 therefore does not need to be trusted.
 """
@@ -118,10 +119,10 @@ class IncomingPipe:
         self.closed: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._context = context
 
-    async def introduce(self, seen: str) -> None:
-        """Start the connection by sending the other peer's address."""
+    async def introduce(self, seen: str, refusal: str = "") -> None:
+        """Start the connection by sending the other peer's address, and the reason if nothing will be forwarded."""
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            await self._context.write(Packet(seen=seen))
+            await self._context.write(Packet(seen=seen, refusal=refusal))
 
     async def read(self) -> bytes:
         """Return the next chunk of data, as described in `Pipe.read`."""
@@ -146,11 +147,16 @@ class RelayServer:
         transport: The transport used to dial peers that request a reachability check.
         bits_per_s: Maximum total rate of relayed traffic, in bit/s. If 0, relaying is disabled.
         secret: The secret for which each call must carry a ticket, or an empty string to serve everyone.
+
+    Attributes:
+        is_paused: Whether the relay forwards nothing for the time being.
+        relayed_bytes: Number of bytes forwarded so far. Each of them has been received and sent.
     """
 
     def __init__(self, transport: GrpcTransport, bits_per_s: float, secret: str = "") -> None:
         self._secret = secret
         self.is_open = bits_per_s > 0
+        self.is_paused = False
         self.relayed_bytes = 0
         self._transport = transport
         self._registered: dict[str, asyncio.Queue[Invitation | None]] = {}
@@ -184,7 +190,7 @@ class RelayServer:
                 await (await self._transport.connect(address, DIAL_BACK_TIMEOUT_S)).close()
             except Unreachable as error:
                 return DialBackResponse(seen=seen, detail=str(error))
-        return DialBackResponse(seen=seen, reachable=True)
+            return DialBackResponse(seen=seen, reachable=True, dht_reachable=await _is_open(host, request.dht_port))
 
     async def Register(self, request: RegisterRequest, context: Any) -> AsyncIterator[Invitation]:
         """Stream invitations to the caller. A new registration replaces the caller's previous registration."""
@@ -263,23 +269,27 @@ class RelayServer:
             await own.close("the other peer did not connect")
             return
         peers = own.peer_id, other.peer_id
-        if refused := self._refusal(*peers):
-            await asyncio.gather(own.close(refused), other.close(refused))
-            return
-        self._connected.update(peers)
+        refusal = self._refusal(*peers)
+        counted = Counter(() if refusal else peers)
+        self._connected += counted
         try:
-            await asyncio.gather(own.introduce(other.seen), other.introduce(own.seen))
-            await splice(own, other, lambda size: self._throttle(size, *peers))
+            await asyncio.gather(own.introduce(other.seen, refusal), other.introduce(own.seen, refusal))
+            if not refusal:
+                await splice(own, other, lambda size: self._throttle(size, *peers))
+            else:  # A router might forget the observed ports if the connections were closed during the hole punching.
+                await asyncio.wait((own.closed, other.closed), timeout=CONNECT_TIMEOUT_S)
         except PIPE_ERRORS:
             pass  # one of the peers disconnected immediately
         finally:
-            self._connected -= Counter(peers)
+            self._connected -= counted
             await asyncio.gather(own.close(), other.close())
 
     def _refusal(self, *peers: str) -> str:
         """Return the reason for refusing to relay between two peers, or an empty string if relaying is allowed."""
         if not self.is_open:
             return "relaying is disabled"
+        if self.is_paused:
+            return "the relay is paused"
         if self.connections >= MAX_CONNECTIONS:
             return "the relay is at its connection limit"
         if any(self._connected[peer] >= MAX_CONNECTIONS_PER_PEER for peer in peers):
@@ -295,8 +305,10 @@ class RelayServer:
         """Count bytes against the peers' quotas and wait until the rate limit allows the data to be forwarded.
 
         Raises:
-            ConnectionError: If a peer has exceeded `MAX_BYTES_PER_PEER`.
+            ConnectionError: If the relay is paused, or if a peer has exceeded `MAX_BYTES_PER_PEER`.
         """
+        if self.is_paused:
+            raise ConnectionError("the relay is paused")
         self.relayed_bytes += size_bytes
         for peer in peers:
             self._bytes[peer] += size_bytes
@@ -320,6 +332,16 @@ class RelayServer:
 
     def _end_call(self, peer_id: str) -> None:
         self._calls -= Counter([peer_id])
+
+
+async def _is_open(host: str, port: int) -> bool:
+    """Return whether a TCP port accepts connections."""
+    with suppress(OSError, OverflowError):
+        async with asyncio.timeout(DIAL_BACK_TIMEOUT_S):
+            _, writer = await asyncio.open_connection(host, port)
+        writer.close()
+        return True
+    return False
 
 
 def _is_own(address: str, public_key: bytes, seen: str) -> bool:

@@ -123,6 +123,9 @@ class MemoryNetwork:
         self._context = contextvars.copy_context()  # Handlers belong to this peer, not to the caller.
         self._hub.up[self._peer_id] = self
 
+    def set_paused(self, is_paused: bool) -> None:
+        """Do nothing, because this network has neither relays nor DHT nodes."""
+
     def add_bootstraps(self, addresses: Sequence[str]) -> None:
         """Do nothing, since a hub needs no bootstrap nodes."""
 

@@ -27,9 +27,8 @@ from peer.core.liveness import is_fresh
 from peer.core.version import PROTOCOL, Version, describe_unknown_format
 from peer.errors import ConfigError, ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import require_compatible
-from peer.net.base import IncomingStream, Member, Network, open_request, refuse
+from peer.net.base import IncomingStream, Member, Network, describe_isolation, open_request, refuse
 from peer.net.join_link import JoinLink
-from peer.net.proxy import describe_proxy
 from peer.run import RESTRICTED, SIGNED_START_BYTES, FetchFile, Run
 from peer.statesync.transfer import IDLE_TIMEOUT_S, check_request, receive_fragments
 from peer.system import runtime, toml
@@ -155,8 +154,8 @@ async def _wait_for_member(network: Network, link: JoinLink) -> None:
                 return
             if attempt == QUIET_ATTEMPTS:
                 logger.warning(
-                    "no member of this run is online; waiting for one. A new peer needs the run's definition from a "
-                    "member, even to start over"
+                    "no member of this run is online; waiting for one, because a new peer needs the run's definition "
+                    "from a member"
                 )
             await asyncio.sleep(min(attempt * POLL_S, MAX_POLL_S))
 
@@ -194,11 +193,10 @@ async def _ask_peers(
         await asyncio.sleep(POLL_S)
     require_compatible(found)
     if network.is_isolated:
-        advice = "try again when a member is online, check this machine's connection, or ask for a newer join link."
-        raise Unreachable(f"the swarm is unreachable; {advice}{describe_proxy()}")
+        raise Unreachable(f"the swarm is unreachable: {describe_isolation(network)}")
     raise Unreachable(
-        f"no peer of run {link.run_id} sent the run's {what} ({why}); try again when peers are online, or ask for a "
-        "newer join link"
+        f"no peer of run {link.run_id} sent the run's {what} ({why}); try again when peers are online. The organizer's "
+        "node must accept connections on both of its TCP ports, the one in the link and the one next to it"
     )
 
 

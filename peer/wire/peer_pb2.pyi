@@ -311,20 +311,24 @@ class AmendmentUpdate(_message.Message):
     def __init__(self, version: _Optional[int] = ..., peers: _Optional[bytes] = ..., signature: _Optional[bytes] = ..., terms: _Optional[bytes] = ...) -> None: ...
 
 class DialBackRequest(_message.Message):
-    __slots__ = ("port",)
+    __slots__ = ("port", "dht_port")
     PORT_FIELD_NUMBER: _ClassVar[int]
+    DHT_PORT_FIELD_NUMBER: _ClassVar[int]
     port: int
-    def __init__(self, port: _Optional[int] = ...) -> None: ...
+    dht_port: int
+    def __init__(self, port: _Optional[int] = ..., dht_port: _Optional[int] = ...) -> None: ...
 
 class DialBackResponse(_message.Message):
-    __slots__ = ("seen", "reachable", "detail")
+    __slots__ = ("seen", "reachable", "detail", "dht_reachable")
     SEEN_FIELD_NUMBER: _ClassVar[int]
     REACHABLE_FIELD_NUMBER: _ClassVar[int]
     DETAIL_FIELD_NUMBER: _ClassVar[int]
+    DHT_REACHABLE_FIELD_NUMBER: _ClassVar[int]
     seen: str
     reachable: bool
     detail: str
-    def __init__(self, seen: _Optional[str] = ..., reachable: bool = ..., detail: _Optional[str] = ...) -> None: ...
+    dht_reachable: bool
+    def __init__(self, seen: _Optional[str] = ..., reachable: bool = ..., detail: _Optional[str] = ..., dht_reachable: bool = ...) -> None: ...
 
 class RegisterRequest(_message.Message):
     __slots__ = ()
@@ -347,14 +351,16 @@ class InviteResponse(_message.Message):
     def __init__(self, reason: _Optional[str] = ...) -> None: ...
 
 class Packet(_message.Message):
-    __slots__ = ("token", "seen", "payload")
+    __slots__ = ("token", "seen", "payload", "refusal")
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     SEEN_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    REFUSAL_FIELD_NUMBER: _ClassVar[int]
     token: bytes
     seen: str
     payload: bytes
-    def __init__(self, token: _Optional[bytes] = ..., seen: _Optional[str] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    refusal: str
+    def __init__(self, token: _Optional[bytes] = ..., seen: _Optional[str] = ..., payload: _Optional[bytes] = ..., refusal: _Optional[str] = ...) -> None: ...
 
 class Record(_message.Message):
     __slots__ = ("envelope", "protocol", "release", "run_id", "peer_id", "addresses", "round", "shard", "expires_s", "node", "swarm_size", "ticket", "summary", "loss", "tokens_per_s", "up_bits_per_s", "step_work", "sweep_s", "partners", "work")

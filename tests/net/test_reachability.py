@@ -19,7 +19,7 @@ class Observers:
     def __init__(self, answers: list[tuple[str, bool] | None]) -> None:
         self.answers = answers
 
-    async def dial_back(self, observer: str, port: int) -> DialBackResponse:
+    async def dial_back(self, observer: str, port: int, dht_port: int) -> DialBackResponse:
         if (answer := self.answers[int(observer)]) is None:
             raise Unreachable("did not connect back")
         seen, reachable = answer
@@ -46,7 +46,7 @@ async def test_no_single_observer_determines_the_dialable_address(
 ) -> None:
     traversal: Any = Observers(answers)
     monitor = ReachabilityMonitor(traversal, traversal, traversal, None)
-    found, refused = await monitor._ask([str(number) for number in range(len(answers))], 7)
+    found, refused, _ = await monitor._ask([str(number) for number in range(len(answers))], 7)
     assert (found, not refused) == (host, is_reachable)
     assert refused.isprintable()
     assert (refused == "did not connect back") == (not any(answers))

@@ -108,6 +108,43 @@ async def test_hole_punching_bypasses_the_relay(
         await stream.close()
 
 
+@pytest.mark.parametrize("why", ["full", "paused"])
+async def test_a_relay_that_forwards_nothing_still_introduces_peers(monkeypatch: pytest.MonkeyPatch, why: str) -> None:
+    monkeypatch.setattr(relay, "MAX_CONNECTIONS", 0 if why == "full" else 16)
+    async with node() as hub, node() as ann, node() as ben, node() as cat, registered(ben, hub) as address:
+        hub.relay.is_paused = why == "paused"
+        with pytest.raises(Unreachable, match=r"hole punching has failed.*(limit|paused)"):
+            await cat.traversal.dial(address, S)
+        monkeypatch.setattr(nat_traversal, "PUNCH_TIMEOUT_S", S)
+        stream = await ann.traversal.dial(address, S)
+        assert await ask(stream, LARGE) == LARGE
+        assert hub.relay.relayed_bytes == 0
+        await stream.close()
+
+
+async def test_a_pause_ends_the_connections_that_are_being_relayed() -> None:
+    async with node() as hub, node() as ann, node() as ben, registered(ben, hub) as address:
+        stream = await ann.traversal.dial(address, S)
+        assert await ask(stream) == HELLO
+        hub.relay.is_paused = True
+        with pytest.raises(Unreachable):
+            await ask(stream, LARGE)
+        assert hub.relay.relayed_bytes < LARGE.ByteSize()
+        await stream.close()
+
+
+@pytest.mark.parametrize("route", ["punched", "reversed"])
+async def test_a_connection_that_needs_no_relay_is_reused(monkeypatch: pytest.MonkeyPatch, route: str) -> None:
+    monkeypatch.setattr(nat_traversal, "PUNCH_TIMEOUT_S", S)
+    async with node() as hub, node() as ann, node() as ben, registered(ben, hub) as address:
+        ann.traversal.own_addresses = (ann.address,) if route == "reversed" else ()
+        for _ in range(3):
+            stream = await ann.traversal.dial(address, S)
+            assert await ask(stream) == HELLO
+            await stream.close()
+            monkeypatch.setattr(hub.relay, "deliver", lambda *_: "unknown")  # Further invitations would fail.
+
+
 async def test_connection_with_the_wrong_token_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nat_traversal, "PUNCH_TIMEOUT_S", 1.0)
     first, second = nat_traversal.shared_socket("127.0.0.1"), nat_traversal.shared_socket("127.0.0.1")

@@ -7,6 +7,7 @@ without relaying, the host carries little more than DHT messages.
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
@@ -16,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.nat_topology import SECOND, Nat, NatTopology, Node, missing_requirement, start_miniupnpd
-from tests.support.process_swarm import ProcessSwarm
+from tests.support.process_swarm import Processes, ProcessSwarm, tiny_config
 
 pytestmark = pytest.mark.realtime
 
@@ -171,3 +172,39 @@ def test_when_a_relay_dies_another_one_takes_over(
     swarm.wait_for_exchanges(*hosts, count=3)
     carried_bytes = (relays[other].carried_bytes() - before[1]) / 2
     assert carried_bytes > 0.5 * (swarm.exchanged_bytes() - before[0])
+
+
+class Friends(Processes):
+    """Daemons on separate hosts, without a public node."""
+
+    def __init__(self, folder: Path, **hosts: Node) -> None:
+        super().__init__(folder)
+        self.hosts = hosts
+        self.step_s = 0.15
+
+    def network(self, name: str) -> str:
+        return self.hosts[name].path
+
+
+def test_friends_behind_routers_train_through_a_vpn_and_others_are_told_why_they_cannot(
+    tmp_path: Path, internet: NatTopology
+) -> None:
+    hosts = {name: internet.host(behind="symmetric") for name in ("ann", "ben", "cat")}
+    hosts["ann"].run(f"ip link add wg0 type veth peer name wg0 netns {hosts['ben'].path}")
+    for number, name in enumerate(("ann", "ben"), 1):
+        hosts[name].run(f"ip addr add 10.8.0.{number}/24 dev wg0", "ip link set wg0 up")
+    (tmp_path / "tiny.json").write_text(tiny_config(64))
+    with closing(Friends(tmp_path, **hosts)) as friends:
+        friends.start(
+            "ann", "join", "--model", tmp_path / "tiny.json", "--duration", "9min", "--home", tmp_path / "ann"
+        )
+        friends.until(lambda: "peerloom:" in friends.log("ann"))
+        assert "works for those who are in the VPN of 10.8.0.1" in friends.log("ann")
+        link = re.findall(r"peerloom:\w+", friends.log("ann"))[0]
+        for name in ("ben", "cat"):
+            friends.start(name, "join", link, "--home", tmp_path / name)
+        friends.until(
+            lambda: {each["role"] for each in friends.events("ben", "exchange")} == {"initiator", "responder"}
+        )
+        friends.until(lambda: "has joined" in friends.log("ann") and "no answer from" in friends.log("cat"))
+        assert "10.8.0.1:" in friends.log("cat") and "192.168.1.2:" in friends.log("cat")

@@ -1,0 +1,126 @@
+"""Discovery with one public node and many that cannot be dialed, with real DHT nodes on loopback."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from peer.identity import Identity
+from peer.net.addresses import LOOPBACK
+from peer.net.client import ClientOptions, connect
+from peer.net.network import RELAYS, Endpoint, InternetNetwork
+from tests.net.discovery import record_of, wait_until
+from tests.net.streams import HELLO, S, ask, echo
+
+CLOSED = f"{LOOPBACK}:1"
+"""The address of a peer behind a router. Nothing listens there."""
+
+StartNetwork = Callable[..., Awaitable[InternetNetwork]]
+
+
+@pytest.fixture
+async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StartNetwork]:
+    """Return a function that starts a node. The first one is public, and is the bootstrap node of the others."""
+    monkeypatch.setattr("peer.net.network.is_routable", lambda host: True)
+    monkeypatch.setattr("peer.net.reachability.local_hosts", lambda: {4: LOOPBACK})
+    nodes: list[InternetNetwork] = []
+    async with AsyncExitStack() as stack:
+
+        async def start(**options: Any) -> InternetNetwork:
+            home = tmp_path / str(len(nodes))
+            endpoint = Endpoint(
+                nodes[0].bootstraps[:1] if nodes else (), listen=LOOPBACK, port_mapping=False, **options
+            )
+            nodes.append(node := InternetNetwork(Identity.load(home), home, endpoint))
+            stack.push_async_callback(node.close)
+            await node.start(echo)
+            await wait_until(lambda: knows_relay(nodes[0]))
+            return node
+
+        yield start
+
+
+async def knows_relay(node: InternetNetwork) -> bool:
+    return bool(await node._dht.members(RELAYS))
+
+
+def neighbors(node: InternetNetwork) -> set[str]:
+    assert node._dht._node is not None
+    return set(node._dht._node.neighbors)
+
+
+def key(node: InternetNetwork) -> str:
+    return node.bootstraps[0].rpartition("/")[2]
+
+
+@pytest.mark.parametrize("count", [6, pytest.param(45, marks=pytest.mark.realtime)])
+async def test_every_peer_is_found_at_the_first_try_also_after_others_have_vanished(
+    start: StartNetwork, count: int
+) -> None:
+    public = await start()
+    peers = [await start(announce=CLOSED) for _ in range(count)]
+    assert [each.reachability for each in peers if each.reachability.route != "relayed"] == []
+    for each in peers:
+        assert await each.publish(replace(record_of(each), swarm_size=count))
+    for each in peers:
+        assert {found.peer_id for found in await each.members("run", everyone=True)} == {p.peer_id for p in peers}
+    assert not neighbors(public)
+    await asyncio.gather(*(each._dht.close() for each in peers[::2]))  # without a tombstone
+    newcomer = await start(announce=CLOSED)
+    assert len(await newcomer.members("run", everyone=True)) == count
+    assert neighbors(newcomer) == {key(public)}  # So no lookup can wait for a peer that has vanished.
+
+
+async def test_a_reachable_peer_stores_records_unless_it_is_paused_or_only_a_client(start: StartNetwork) -> None:
+    public, ann = await start(), await start()
+    assert ann.reachability.route == "direct"
+    async with connect(ClientOptions(public.bootstraps[:1], listen=LOOPBACK)) as client:
+        await client.members("run")
+        await wait_until(lambda: neighbors(public) == {key(ann)})
+    ann.set_paused(True)
+    await wait_until(lambda: not neighbors(public))
+    ann.set_paused(False)
+    await wait_until(lambda: neighbors(public) == {key(ann)})
+
+
+async def test_one_forwarded_port_is_enough_for_direct_exchanges(start: StartNetwork) -> None:
+    public, ann = await start(), await start()
+    ann._monitor.dht_port = 1
+    ann._monitor._relay_lost.set()  # Measure again.
+    await wait_until(lambda: not ann._dht.is_server and not neighbors(public))
+    assert ann.reachability.route == "direct" and "port 1 is open too" in ann.reachability.detail
+
+
+async def test_a_peer_that_has_dropped_the_only_server_reconnects(start: StartNetwork) -> None:
+    public, ann = await start(), await start(announce=CLOSED)
+    node = ann._dht._node
+    assert node is not None
+    await asyncio.sleep(0.1)
+    del node._dht.protocol.routing_table[public._dht._node._dht.node_id]  # type: ignore[union-attr]
+    assert ann.is_isolated
+    await wait_until(lambda: not ann.is_isolated)
+    assert await ann.publish(record_of(ann)) and not neighbors(public)
+
+
+async def test_relayed_and_dht_traffic_count_toward_the_quota(
+    start: StartNetwork, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("peer.net.nat_traversal.PUNCH_TIMEOUT_S", 0.0)
+    public, ann, ben = await start(), await start(announce=CLOSED), await start(announce=CLOSED)
+    before_bytes = public.transferred_bytes
+    stream = await ann.dial(ben.addresses[0], S)
+    message = type(HELLO)(ticket=bytes(500_000))
+    assert stream.is_relayed and await ask(stream, message) == message
+    await stream.close()
+    assert public.transferred_bytes - before_bytes == pytest.approx(4 * 500_000, rel=0.1)  # in and out, both ways
+
+    before_bytes = ann.transferred_bytes
+    for _ in range(20):
+        await ann.publish(record_of(ann))
+    assert ann.transferred_bytes - before_bytes > 20 * len((await ann.members("run"))[0].signed)
