@@ -24,7 +24,7 @@ import torch
 from benchmarks.harness import ROOT, Report, log, run_benchmark
 from benchmarks.poison import disable_protection
 from peer.averaging.clipping import DeltaClipper
-from peer.optim import outer
+from peer.optim import outer_rule
 from peer.replica.replica import Replica
 from peer.simulation.config import experiment
 from peer.simulation.runner import Simulation, load_corpus
@@ -108,7 +108,7 @@ def add_deltas_to_anchor() -> None:
 
 def fix_step_size() -> None:
     """Take full steps at any divergence, with a gain of 4."""
-    outer._follow_divergence = lambda previous, conditions: conditions.speeds.growth / 4
+    outer_rule._follow_divergence = lambda previous, conditions: conditions.speeds.growth / 4
 
 
 def slow_down_clipping() -> None:

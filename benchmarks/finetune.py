@@ -29,8 +29,9 @@ from benchmarks.harness import EmulatedSwarm, Report, log, run_benchmark
 from peer.daemon.run_data import pin_corpus
 from peer.identity import Identity
 from peer.lm.data.token_files import load_corpus
+from peer.lm.definition import MAX_WARMUP_SHARE
 from peer.lm.loading import checkpoint_weights
-from peer.lm.manifest import MAX_WARMUP_SHARE, Manifest
+from peer.lm.manifest import Manifest
 from peer.lm.model_folder import write_model
 from peer.lm.models import hub
 from peer.lm.models.chat import PADDING, split_windows

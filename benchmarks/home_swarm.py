@@ -32,6 +32,7 @@ import torch
 from benchmarks.harness import (
     BOOTSTRAP,
     ROOT,
+    BenchmarkError,
     EmulatedPeer,
     EmulatedSwarm,
     Report,
@@ -42,6 +43,7 @@ from benchmarks.harness import (
 )
 from peer import SwarmConfig, create_run
 from peer.cli.main import main as run_peer
+from peer.daemon.run_data import pin_corpus
 from peer.lm.data.sampler import heldout_batches
 from peer.lm.evaluation import HeldOutComparison
 from peer.lm.models import causal_lm
@@ -160,7 +162,7 @@ def train_daemons(experiment: Experiment, folder: Path, auxiliary_share: float =
     with EmulatedSwarm(run, folder, [emulated_line(link) for link in links]) as swarm:
         if auxiliary_share:
             organizer = Home(folder / "peer-1")
-            run = create_run(run, organizer.path)
+            run = create_run(pin_corpus(run), organizer.path)
             swarm.run_file.write_text(run.to_toml(), encoding="utf-8")
             appointment = appoint_auxiliary(run, organizer, swarm.network.address(BOOTSTRAP), DHT_PORT)
             max_mbit = AUXILIARY_RATIO * SwarmConfig.share * sum(each.up_mbit for each in links)
@@ -172,7 +174,11 @@ def train_daemons(experiment: Experiment, folder: Path, auxiliary_share: float =
             home.path.mkdir(mode=0o700, exist_ok=True)
             save_ports(home.path, 0, DHT_PORT)
             program = (sys.executable, __file__, "padded", str(link.step_s if len(links) > 1 else 0.0))
-            swarm.start_peer(host, swarm.join_command(host, home, program))
+            data = ["--data", experiment.run.data.text] if auxiliary_share else []
+            swarm.start_peer(host, [*swarm.join_command(host, home, program), *data])
+        swarm.wait_for_rounds(1, TIMEOUT_S)
+        if server.poll() is not None:
+            raise BenchmarkError("the public node has exited; add --keep to see its log")
         if 0 < auxiliary_share < 1:
             swarm.wait_for_rounds(round(auxiliary_share * run.rounds), TIMEOUT_S)
             server.kill()

@@ -25,7 +25,7 @@ from peer.lm.evaluation import mean_loss
 from peer.lm.manifest import Manifest
 from peer.optim import INNER_OPTIMIZERS
 from peer.optim.inner import ScheduleConfig
-from peer.optim.outer import OuterConfig
+from peer.optim.outer_rule import OuterConfig
 from peer.replica.replica import Replica
 from peer.simulation.config import Experiment
 from peer.simulation.runner import Simulation, load_corpus

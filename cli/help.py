@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
@@ -71,7 +72,8 @@ def option(*names: str, **kwargs: Any) -> Callable[[F], F]:
 SETTINGS = {
     "Run": {
         "--run FILE": "Manifest of the run (TOML).",
-        "--init FOLDER": "Initial weights: a folder written by transformers, or hf:OWNER/NAME on the Hugging Face Hub.",
+        "--init FOLDER": "Initial weights: a folder written by transformers, an adapter from `peer export`, or "
+        "hf:OWNER/NAME on the Hugging Face Hub.",
         "--lora RANK": "Freeze the --init model and train LoRA adapters of this rank, such as 16.",
         "--load-in-4bit": "Quantize the base model of a new LoRA run to 4 bits (QLoRA), so that an 8B model fits a "
         "12 GB GPU. Every peer needs bitsandbytes.",
@@ -93,7 +95,8 @@ SETTINGS = {
     },
     "Network": {
         "--bootstrap MULTIADDR": "Address of any node in the swarm. May be repeated.",
-        "--port N": "TCP port to listen on, or 0 for any free port. Forward the port on your router if possible.",
+        "--port N": "Listen on the TCP ports N and N+1. If possible, forward them on your router; peers can join "
+        "through this machine only if both are open.  [default: any free ports]",
         "--listen IP": "Local address to listen on.  [default: all]",
         "--announce HOST[:PORT]": "Public address of this machine, if it cannot be detected.",
         "--port-mapping/--no-port-mapping": "Ask the router to forward a port (UPnP) if necessary.  [default: on]",
@@ -165,6 +168,8 @@ def examples(*lines: str) -> str:
 
 def _join_link_parts(context: click.Context, parameter: click.Parameter, parts: tuple[str, ...]) -> str | None:
     """Reassemble a join link that was split into several arguments by line breaks."""
+    if parts == ("-",):  # Other users of this machine can read the arguments of a process.
+        parts = (click.prompt("Paste the link", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.read(),)
     refuse_empty("the link", parts)
     if file := next(filter(os.path.isfile, parts), None):
         raise click.UsageError(f"'{file}' is a file, not a join link; quote glob patterns: --data '*.txt'", context)

@@ -6,21 +6,18 @@ import json
 import math
 import time
 from dataclasses import asdict
-from typing import TYPE_CHECKING
 
 import click
 
 from peer.monitoring.status import read_status
 from peer.net.join_link import JoinLink
-from peer.storage import retention
+from peer.storage import checkpoint_list, retention
+from peer.storage.checkpoint_list import CheckpointEntry
 from peer.storage.home import HOME, Home
 from peer.units import counted, duration, size
 from peer.web.dashboard import headline, lines, network_lines
 
 from .help import Command, home_option, link_argument, option
-
-if TYPE_CHECKING:
-    from peer.storage.checkpoint import CheckpointEntry
 
 COLUMNS = ("round", "age", "validation loss", "kept as", "size", "folder")
 
@@ -95,9 +92,7 @@ def checkpoints_command(home: str | None) -> None:
     this list.
     """
     owner = _used_home(home)
-    from peer.storage import checkpoint  # Imported lazily because torch is slow to load.
-
-    found = checkpoint.entries(owner.path)
+    found = checkpoint_list.entries(owner.path)
     managed, best = [entry for entry in found if entry.managed], retention.current_best(found)
     plan = dict(zip(managed, retention.plan_retention(managed, math.inf), strict=True))
     rows = [COLUMNS]
@@ -110,7 +105,7 @@ def checkpoints_command(home: str | None) -> None:
         click.echo("  ".join(map(str.ljust, row, widths)).rstrip())
     total = size(sum(entry.size_bytes for entry in found))
     click.echo(f"{counted(len(found), 'checkpoint')}, {total}, in '{owner.checkpoints}'.")
-    for path in checkpoint.unreadable_paths(owner.path):
+    for path in checkpoint_list.unreadable_paths(owner.path):
         click.echo(f"'{path}' is damaged or from another version of peerloom; delete it if you do not need it.")
     if best is not None and not owner.is_library:
         click.echo(f"Export the best checkpoint with: peer export best-model --checkpoint best{owner.option}")

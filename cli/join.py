@@ -79,7 +79,8 @@ def command(**flags: Any) -> None:
     """Join a swarm and train until the run ends or you press Ctrl-C.
 
     LINK is the run's join link, or a personal invitation. It identifies the run, lists some of its peers and admits
-    you, so keep it private. Without a link, specify the run with the options below. Unless they
+    you, so keep it private. To keep it out of the process list, pass - instead, and paste it or pipe it in.
+    Without a link, specify the run with the options below. Unless they
     select an unmodified preset, they start a new run with you as its organizer, and others need your join link.
 
     A new peer first downloads the current state from another peer. Training continues even if no other peer is
@@ -156,7 +157,7 @@ def describe(record: EventRecord) -> str | None:
                 f"validation loss {_loss(record['loss'])} at round {record['round']}{describe_epoch(record['epoch'])} "
                 f"(best {_loss(record['best_loss'])} at round {record['best_round']})"
             )
-        case "state-decision":
+        case "state-decision" if record["reason"] != "untrained":  # The start says where the weights came from.
             return str(record["detail"])
         case "skip" if record["reason"] == "state-sync":
             return f"could not download the state{_peer(record['partner'], ' from ')}: {record['detail']}"

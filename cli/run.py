@@ -3,39 +3,45 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import shlex
 import sys
-from collections.abc import Callable, Iterator, Sequence
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stdout
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import Any, TextIO, TypeVar
 
 import click
 
+from peer.core.access import ORGANIZER
 from peer.core.amendment import MAX_LR, MAX_ROUNDS, MIN_LR, Amendment
+from peer.core.liveness import LIFE_S
 from peer.core.member import Member
 from peer.daemon.config import MODEL, Config, SavedSettings
 from peer.errors import ConfigError
+from peer.lm.definition import Definition
+from peer.lm.machines import parse_group
+from peer.membership import member_list
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.member_list import require_compatible
-from peer.monitoring.status import known_bootstraps, read_status
+from peer.monitoring.status import OFFLINE_STATES, known_bootstraps, read_status
 from peer.net.addresses import BOOTSTRAP_PORT, MAX_PORT, parse_announce
 from peer.net.base import Network
-from peer.net.join_link import JoinLink
+from peer.net.join_link import MAX_BOOTSTRAPS, JoinLink
+from peer.net.link_scope import describe_scope, shareable
+from peer.run import Run
 from peer.storage.home import Home
 from peer.system.progress import activity, loading_torch
 from peer.units import counted, duration, quantity
 
 from .help import Command, examples, model_option, option, settings
 
+T = TypeVar("T")
+
 logger = logging.getLogger("peer")
-
-
-if TYPE_CHECKING:
-    from peer.run import Run
-
 
 _options = settings("run", "bootstrap", "home")
 
@@ -91,7 +97,8 @@ def new(file: Path, data: tuple[str, ...], name: str | None, **flags: Any) -> No
     click.echo(f"The run {Amendment().describe_end(run.rounds, run.tokens)}.")
     click.echo(f"Your organizer key is '{home.organizer_key}'. Back it up and keep it secret.")
     where = "".join(f" --bootstrap {address}" for address in config.bootstrap)
-    where += f" --init {shlex.quote((run.lora and run.lora.base) or str(config.init))}" if config.init else ""
+    base = run.lora.base if run.lora and not run.init_hash else ""
+    where += f" --init {shlex.quote(base or str(config.init))}" if config.init else ""
     click.echo(f"Start it:   peer join --run {shlex.quote(str(file))}{where}{home.option}")
     if config.invitation_only:
         click.echo(f"Invite:     peer run invite NAME{home.option}")
@@ -134,6 +141,8 @@ def forecast(machines: tuple[str, ...], **flags: Any) -> None:
     cover LoRA runs, and does not check that the model fits the GPUs.
     """
     config = Config.load(flags)
+    for group in machines:
+        parse_group(group)  # Report a mistake before torch is loaded.
     with loading_torch():
         from peer.lm.manifest import Manifest
         from peer.lm.planning import plan_run
@@ -145,7 +154,7 @@ def forecast(machines: tuple[str, ...], **flags: Any) -> None:
     sweeps = " to ".join(dict.fromkeys(f"{each:,.0f}" for each in plan.sweeps))
     limit = "its token budget" if plan.is_token_limited else "its last round"
     rows = [
-        ("machines", " ".join(machines or HOME_SWARM)),
+        ("machines", " ".join(machines) or f"an example, since none were given: {' '.join(HOME_SWARM)}"),
         ("speed", f"{counted(plan.peers, 'peer')} with {plan.max_speedup:.1f} times the speed of the fastest"),
         ("length", f"{duration(plan.seconds)} for {quantity(plan.tokens)} tokens of {run.model}, until {limit}"),
         ("sweeps", f"each peer can exchange the whole model {sweeps} times"),
@@ -215,7 +224,7 @@ def _choose_addresses(home: Home, configured: Sequence[str], connected: Sequence
     """Return the DHT nodes for a new link: the bootstrap node, the organizer's peer, and other reachable peers."""
     from peer.membership.organizer import own_peer_id
 
-    own = read_status(home).bootstraps[:1] if home.events.exists() else []
+    own = shareable(read_status(home).bootstraps) if home.events.exists() else []
     own_id = own_peer_id(home)
     others = [each.node for each in connected if each.node and each.is_dialed and each.peer_id != own_id]
     if not (configured or own or others):
@@ -225,7 +234,9 @@ def _choose_addresses(home: Home, configured: Sequence[str], connected: Sequence
             "These links contain only this machine's address. To make them work while it is offline, add --bootstrap, "
             "or repeat this command when other peers are connected."
         )
-    return [*configured[:1], *own, *configured[1:], *others]
+    addresses = list(dict.fromkeys([*configured[:1], *own, *configured[1:], *others]))[:MAX_BOOTSTRAPS]
+    click.echo(f"Such a link {describe_scope(addresses)}.")
+    return addresses
 
 
 @command.command(name="appoint", cls=Command, epilog=examples("peer run appoint server.example.org"))
@@ -264,7 +275,7 @@ def appoint(address: str, start_over: bool, **flags: Any) -> None:
 @_options
 def revoke(names: tuple[str, ...], start_over: bool, **flags: Any) -> None:
     """Revoke the invitations of members. Their peers stop training within a minute."""
-    from peer.membership.organizer import ORGANIZER, with_blocked
+    from peer.membership.organizer import with_blocked
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
         revoked = {peer_id: name for peer_id, name in old.access.members.items() if name in {*names} - {ORGANIZER}}
@@ -363,10 +374,10 @@ def rollback(name: str, lr: float | None, finish_in: int | None, start_over: boo
     """
     _check_ranges(None, lr, finish_in)
     from peer.membership import organizer
-    from peer.storage import checkpoint
+    from peer.storage import checkpoint_list
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
-        entry = checkpoint.select(home.path, name)
+        entry = checkpoint_list.select(home.path, name)
         donor = organizer.own_peer_id(home)
         new = organizer.with_rollback(replace(old, lr=lr or old.lr), run, entry.round, entry.sha256, donor)
         if finish_in:
@@ -382,18 +393,16 @@ def rollback(name: str, lr: float | None, finish_in: int | None, start_over: boo
 def show(**flags: Any) -> None:
     """Show the current amendment, and the connected, invited and blocked peers."""
     run, home, bootstraps = _resolve_run(flags)
-    from peer.net.client import ClientOptions, client_session
-
     store = AmendmentStore(run, home.amendment(run.run_id) if run.organizer and home.path.is_dir() else None)
 
     async def work(network: Network) -> list[Member]:
         await store.refresh(network)
         return await _find_peers(network, run)
 
-    if bootstraps or not store.current.version:
-        found = client_session(ClientOptions(bootstraps, secret=run.link().secret), work)
-    else:
-        found = []
+    found = _ask_own_peer(home, run) or []
+    if not found and (bootstraps or not store.current.version):
+        found = _connect(bootstraps, run, work)
+    elif not found:
         logger.info("no bootstrap address is known yet, so only the locally stored amendment is shown")
     click.echo(f"run {run.run_id} ({run.name}); {counted(len(found), 'peer')} connected")
     click.echo(store.current.describe(run.rounds, run.tokens))
@@ -417,6 +426,13 @@ def _check_ranges(rounds: int | None, lr: float | None, finish_in: int | None) -
     ):
         if value is not None and not low <= value <= high:
             raise ConfigError(f"invalid value {value} for {flag}: expected a number from {low} to {high}")
+
+
+def _connect(bootstraps: Sequence[str], run: Run, work: Callable[[Network], Awaitable[T]]) -> T:
+    from peer.net.client import ClientOptions, client_session
+
+    with activity("asking the swarm"):
+        return client_session(ClientOptions(bootstraps, secret=run.link().secret), work)
 
 
 async def _find_peers(network: Network, run: Run) -> list[Member]:
@@ -452,7 +468,6 @@ def _publish(
     """
     run, home, bootstraps = _resolve_run(flags)
     from peer.membership import organizer
-    from peer.net.client import ClientOptions, client_session
 
     key, own_id = organizer.organizer_key(home, run), organizer.own_peer_id(home)
     click.get_current_context().with_resource(organizer.amendment_lock(home))
@@ -481,9 +496,13 @@ def _publish(
         admitted = [each for each in connected if store.check(each.peer_id) is None]
         return bool(admitted) and await store.synchronize(network, admitted)
 
-    if not bootstraps:
+    published = False
+    if known := _ask_own_peer(home, run):  # That peer has the latest amendment, and passes the new one on.
+        sign(known, len(known) > 1)
+    elif bootstraps:
+        published = _connect(bootstraps, run, work)
+    else:
         sign((), False)
-    published = bool(bootstraps) and client_session(ClientOptions(bootstraps, secret=run.link().secret), work)
     if needs_own_peer and home.paused_s is not None:
         click.echo(f"The local peer is paused and cannot serve the weights. Resume it with: peer resume{home.option}")
     if home.is_running or (published and not needs_own_peer):
@@ -506,7 +525,24 @@ def _resolve_run(flags: dict[str, Any]) -> tuple[Run, Home, list[str]]:
         raise ConfigError(
             f"home '{config.home}' has no run; specify a manifest with --run, or another folder with --home"
         )
-    from peer.lm.manifest import load_run
-
     home = Home(config.home)
-    return load_run(config.run).with_secret_of(None), home, known_bootstraps(home, config.bootstrap)
+    run: Run | None = Definition.load_definition(home) if config.run == home.manifest else None
+    if run is None:
+        with loading_torch():
+            from peer.lm.manifest import load_run
+
+        run = load_run(config.run)
+    return run.with_secret_of(None), home, known_bootstraps(home, config.bootstrap)
+
+
+def _ask_own_peer(home: Home, run: Run) -> list[Member] | None:
+    """Return the connected peers as the local peer knows them, or None unless it is online and knows all of them."""
+    holder = home.holder()
+    known = member_list.read(home.swarm)
+    if holder is None or known is None or not holder.live or holder.run_id != run.run_id:
+        return None
+    status = read_status(home)
+    is_current = known.time_s > max(holder.started, time.time() - LIFE_S) and status.state not in OFFLINE_STATES
+    if not is_current or len(known.peers) < known.count + known.auxiliaries:
+        return None
+    return [Member(run.run_id, holder.peer_id, (), status.round, 0, math.inf), *known.peers]

@@ -27,7 +27,7 @@ _MODULES = {
     "create_run": "peer.membership.organizer",
     "SwarmConfig": "peer.swarm.config",
     "ExchangeConfig": "peer.run",
-    "OuterConfig": "peer.optim.outer",
+    "OuterConfig": "peer.optim.outer_rule",
     "ScheduleConfig": "peer.optim.inner",
     "PeerError": "peer.errors",
 }
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from peer.errors import PeerError as PeerError
     from peer.membership.organizer import create_run as create_run
     from peer.optim.inner import ScheduleConfig as ScheduleConfig
-    from peer.optim.outer import OuterConfig as OuterConfig
+    from peer.optim.outer_rule import OuterConfig as OuterConfig
     from peer.optimizer import Optimizer as Optimizer
     from peer.run import ExchangeConfig as ExchangeConfig
     from peer.run import Run as Run

@@ -24,7 +24,7 @@ from peer.net.network import InternetNetwork
 from peer.replica.auxiliary import AuxiliaryReplica
 from peer.replica.validator import Validator
 from peer.statesync.model_shapes import allocate_state, fetch_shapes
-from peer.storage import checkpoint
+from peer.storage import checkpoint_list
 from peer.storage.home import Home
 from peer.swarm.config import SwarmConfig
 from peer.swarm.node import Node
@@ -66,7 +66,7 @@ def mix(swarm: Swarm, max_jobs: float = math.inf) -> None:
 def _find_shapes(node: Node) -> StateHeader | None:
     """Return the model's tensors, or None if the peer has been stopped. A checkpoint proves the saved ones right."""
     home = node.home
-    if checkpoint.newest(home.path) is not None:
+    if checkpoint_list.newest(home.path) is not None:
         with suppress(OSError, DecodeError):
             return StateHeader.FromString(home.shapes.read_bytes())
     if (shapes := node.ask_members(fetch_shapes)) is not None:

@@ -13,6 +13,7 @@ import json
 import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import KW_ONLY, asdict, dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -29,7 +30,7 @@ from peer.errors import ConfigError, Refusal
 from peer.identity import SIGNATURE_BYTES, Identity, verify
 from peer.net.join_link import JoinLink
 from peer.optim.inner import ScheduleConfig, amended_lr_factor, check_schedule, lr_factor
-from peer.optim.outer import OuterConfig
+from peer.optim.outer_rule import OuterConfig
 from peer.storage.home import Home
 from peer.system import files, toml
 from peer.units import parse_count
@@ -91,7 +92,7 @@ class ExchangeConfig:
     non_iid: bool = False
 
     def work_weight(self, work_per_s: float) -> float:
-        """Return the averaging weight of a peer with the given speed. `peer.optim.outer` explains the square root."""
+        """Return the averaging weight of a peer with the given speed. See `peer.optim.outer_rule`."""
         return self.cap_weight(math.sqrt(work_per_s))
 
     def cap_weight(self, claimed: float) -> float:
@@ -433,8 +434,19 @@ class Run:
         """
         self.check_home(home)
         with home.checked_access():
+            if not (home.manifest.exists() and home.definition.exists()):
+                signed = self._definition() | {"signature": self.signature, "secret": self.secret}
+                files.write_atomically(home.definition, json.dumps(signed).encode())
             if not home.manifest.exists():
                 self._write_files(home)
+
+    @classmethod
+    def load_definition(cls, home: Home) -> Self | None:
+        """Return the run that `store` has saved, without interpreting its task, or None if it cannot be read."""
+        with suppress(OSError, ValueError, TypeError, AttributeError, ConfigError):
+            run = cls.of(json.loads(home.definition.read_bytes()))
+            return run if run.signature_valid and home.manifest.exists() else None
+        return None
 
     def _write_files(self, home: Home) -> None:
         files.write_atomically(home.manifest, self.to_toml().encode())

@@ -41,5 +41,9 @@ class ShardSampler(torch.utils.data.Sampler[int]):
 
 
 def derive_seed(opt: Optimizer, seed: int) -> int:
-    """Return a 31-bit seed that depends on `seed`, the peer's shard and the number of steps that it has taken."""
-    return random.Random(f"{seed} {opt.shard} {opt.progress.total_steps}").getrandbits(31)
+    """Return a 31-bit seed that depends on `seed`, the peer's shard and its progress.
+
+    A peer that has lost its disk counts its steps from 0 again, so the seed also depends on the round.
+    """
+    progress = opt.progress
+    return random.Random(f"{seed} {opt.shard} {progress.total_steps} {progress.round}").getrandbits(31)

@@ -7,10 +7,10 @@ rest are peers that have chosen it. A neighbor is replaced once it has left, fai
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Sequence
 
 from peer.core.member import Member
+from peer.net.dht_keys import Random
 
 DEGREE = 10
 """Number of neighbors. In a swarm with no more other peers than this, all of them are neighbors."""
@@ -29,7 +29,7 @@ class Neighbors:
         generator: Chooses new neighbors. Other peers must not be able to predict its output.
     """
 
-    def __init__(self, generator: random.Random) -> None:
+    def __init__(self, generator: Random) -> None:
         self._random = generator
         self._chosen: dict[str, Member] = {}
         self._accepted: dict[str, int] = {}  # the value of `_exchanges` at each one's latest offer

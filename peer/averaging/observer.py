@@ -9,6 +9,7 @@ from statistics import median_low
 
 from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.pacing import Pacer, SweepTimer
+from peer.core.summary import NON_IID_ADVICE
 from peer.core.token_count import plausible_speeds
 from peer.membership.member_list import MemberList
 from peer.replica.replica import Replica
@@ -26,8 +27,6 @@ MAX_SWEEP_ROUNDS = 10
 
 REPORTED_EXCESS = 2.0
 """A peer is reported if it claims a speed that is this many times as high as the one that counts."""
-
-NON_IID_ADVICE = "If peers are meant to train on different data, use a run with exchange.non_iid = true"
 
 
 class SwarmObserver:

@@ -29,6 +29,9 @@ MAX_INVITED = 2_000
 MAX_AUXILIARIES = 8
 """Limits on the access list, chosen so that it fits in a single message."""
 
+ORGANIZER = "organizer"
+"""The name under which the organizer's own peer is invited."""
+
 PEER_ID = re.compile("[a-z2-7]{32}")
 NAME = re.compile(r"\w[\w .'@+-]{0,63}")
 """A member's name. It contains nothing that a terminal, a web page or a Markdown table would interpret."""
@@ -91,7 +94,7 @@ class AccessList:
 
     def describe(self) -> list[str]:
         """Return one clause for each way in which the list differs from an empty one."""
-        invited = self.members.keys() - self.auxiliaries.keys()
+        invited = [each for each, name in self.members.items() if each not in self.auxiliaries and name != ORGANIZER]
         counts = {"invited": len(invited), "auxiliary": len(self.auxiliary_addresses), "blocked": len(self.blocked)}
         clauses = [f"{count} {what}" for what, count in counts.items() if count]
         return ["invitation-only", *clauses] if self.is_invitation_only else clauses

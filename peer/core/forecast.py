@@ -69,6 +69,16 @@ class Forecast:
         swarms = (machines, more_peers, more_upload)
         return cls(*(estimate_speedup(each, run_seconds(each, max_s, max_work)) for each in swarms))
 
+    @property
+    def advice(self) -> str:
+        """A sentence to append if the swarm is worth less than one machine, or else an empty string."""
+        if self.speedup >= 1:
+            return ""
+        return (
+            ". The estimate is low until the peers have measured their bandwidth. If it stays below 1, extend the run, "
+            "or raise --max-upload and --share"
+        )
+
     def __str__(self) -> str:
         now, more_peers, more_upload = (f"{each:,.0f}" if each >= 10 else f"{each:.1f}" for each in astuple(self))
         return (

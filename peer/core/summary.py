@@ -17,6 +17,8 @@ from peer.core.validation import Validation, with_margin
 from peer.errors import ProtocolError, Refusal
 from peer.wire.peer_pb2 import Summary
 
+NON_IID_ADVICE = "If peers are meant to train on different data, use a run with exchange.non_iid = true"
+
 CLEAR_MARGIN = 0.10
 """Relative difference in loss above which one model is clearly worse than another, so that they are not averaged."""
 
@@ -152,7 +154,7 @@ def check_partner(one: StateSummary, other: StateSummary) -> Refusal | None:
     if one.generation != other.generation:
         return Refusal("rollback", "only one of the two peers has applied the organizer's rollback")
     if one.init_hash != other.init_hash:
-        return Refusal("init-hash", "the models started from different weights, so one model will replace the other")
+        return Refusal("init-hash", "the models started from different weights, so one has to replace the other")
     if outclasses(one.validation, other.validation) or outclasses(other.validation, one.validation):
         detail = "the validation losses differ too much for averaging, so the worse model will be replaced"
         return Refusal("quality", detail)

@@ -13,7 +13,7 @@ from typing import Any
 from peer import Optimizer, Swarm
 from peer.daemon.config import Config
 from peer.daemon.demo import fall_back_to_demo
-from peer.daemon.plan import PlanReporter
+from peer.daemon.plan import ProgressReporter, report_plan
 from peer.daemon.setup import set_up_training
 from peer.daemon.startup import open_run
 from peer.daemon.trackers import event_listener
@@ -25,7 +25,7 @@ from peer.lm.multi_gpu import WorkerGroup, is_worker, launch_workers, run_worker
 from peer.lm.trainer import Trainer
 from peer.monitoring.events import EventRecord, Stop
 from peer.monitoring.status import Status, update
-from peer.storage import checkpoint
+from peer.storage import checkpoint_list
 from peer.storage.home import Home
 from peer.swarm.download_limits import DownloadLimits
 from peer.system.cpu import lower_priority
@@ -126,6 +126,7 @@ class Daemon:
         with closing(self.trainer) as trainer:
             if trainer.device.type == "cpu":
                 lower_priority()
+            report_plan(self._config, self._run, trainer, info)
             optimizer = Optimizer(
                 self.swarm,
                 trainer.model,
@@ -138,9 +139,8 @@ class Daemon:
             if optimizer.finished:
                 return
             optimizer.register_state("data", trainer)
-            plan = PlanReporter(self._config, self._run, self.swarm, optimizer)
-            plan.report_start()
-            with activity(plan.describe_progress):
+            reporter = ProgressReporter(self._config, self._run, self.swarm, optimizer)
+            with activity(reporter.describe_progress):
                 while not (optimizer.finished or self._is_stopping):
                     if self._is_interrupted:
                         self._is_interrupted = False
@@ -148,19 +148,17 @@ class Daemon:
                         optimizer.poll()
                     else:
                         trainer.step(optimizer)
-                        plan.update(self._status)
+                        reporter.update(self._status)
 
     def _explain_end_of_run(self) -> None:
         home = self._home.option
-        if checkpoint.newest(self._home.path) is None:
+        if checkpoint_list.newest(self._home.path) is None:
             link = "LINK" if self._run.organizer else self._config.link or self.swarm.link  # may be personal
             logger.info(f"this run has finished. Download its model with: peer export FOLDER {link}{home}")
         else:
             logger.info(
                 f"this run has finished. Save its model with: peer export FOLDER{home}\n"
-                f"Serve it to other peers with: peer join --serve{home}\n"
-                "If an organizer has extended the run, join again when their peer is online.\n"
-                "To start or join another run, specify a new folder with --home."
+                f"To serve it to other peers, or to follow an extension of the run: peer join --serve{home}"
             )
 
 

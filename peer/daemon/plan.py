@@ -12,6 +12,8 @@ from peer.daemon.config import Config
 from peer.daemon.run_data import DEFAULT_EPOCHS
 from peer.lm.data import source
 from peer.lm.manifest import Manifest
+from peer.lm.trainer import Trainer
+from peer.monitoring.events import TaskInfo
 from peer.monitoring.status import Status
 from peer.storage.home import Home
 from peer.storage.retention import default_budget
@@ -23,6 +25,9 @@ SETTLED_STEPS, SLOW_STEP_S = 10, 3.0
 
 The speed is reported after `SETTLED_STEPS` steps, or earlier if a CPU step takes more than `SLOW_STEP_S` seconds.
 """
+
+MIN_STEPS = 16
+"""A run with fewer steps in total is reported as too short."""
 
 MIN_ROUND_STEPS = 8
 """Minimum expected number of inner steps per round. A machine that completes fewer steps is reported as too slow."""
@@ -38,8 +43,41 @@ FORECAST_CHANGE = 1.5
 logger = logging.getLogger(__name__)
 
 
-class PlanReporter:
-    """Logs a run's plan at startup, then the estimated duration and the forecast once the speeds are known."""
+def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo) -> None:
+    """Log the run's model, data and length, and the expected memory usage, disk usage and traffic."""
+    parameters = sum(each.numel() for each in trainer.model.parameters())
+    trained = sum(each.numel() for each in trainer.model.parameters() if each.requires_grad)
+    adapters = f" ({quantity(trained)} in LoRA adapters of rank {run.lora.rank})" if run.lora else ""
+    weights_bytes, corpus = 4 * trained, info.dataset_size
+    disk_bytes = config.max_disk or run.disk_budget(weights_bytes) or default_budget(weights_bytes, 3 * weights_bytes)
+    hourly = size((config.max_upload or config.share * EXAMPLE_BITS_PER_S) * 3600 / 8)
+    link = "(--max-upload)" if config.max_upload else f"for every {rate(EXAMPLE_BITS_PER_S)} of upload bandwidth"
+    is_streamed = any(each.dataset for each in source.parse(config.data or run.data.corpus))
+    own = f"; this peer reads {', '.join(config.data)}" if config.data else ""
+    batch = f"{counted(run.data.batch, 'sequence')} of {run.data.sequence_length:,} tokens"
+    steps = -(-run.tokens // run.tokens_per_step) if run.tokens else 0
+    rows = {
+        "model": f"{run.model}, {quantity(parameters)} parameters{adapters}, {run.inner.optimizer}",
+        "data": run.data.description + (f", about {quantity(corpus // (run.peers or 1))} tokens" if corpus else own),
+        "held out": trainer.split,
+        "length": Amendment().describe_end(run.rounds, run.tokens),
+        "steps": f"{steps:,} in all, each on {batch}" if steps else f"each on {batch}",
+        "memory": f"needs about {size(info.memory_bytes)} of {size(memory.installed_bytes())} of RAM",
+        "disk": f"up to {size(disk_bytes)} of checkpoints in '{config.home}'",
+        "traffic": f"exchanges use up to {hourly} per hour each way {link}"
+        + ("; the data downloads about 3 bytes per token" if is_streamed else "")
+        + (f"; quota {size(config.quota)} per month" if config.quota else ""),
+    }
+    logger.info("plan:\n%s", "\n".join(f"  {name:<8} {text}" for name, text in rows.items()))
+    if 0 < steps < MIN_STEPS:
+        logger.warning(
+            f"this run has only {counted(steps, 'step')}, so the model will learn little; start one with more data or "
+            "more --epochs"
+        )
+
+
+class ProgressReporter:
+    """Logs the estimated duration and the forecast once the speeds are known."""
 
     def __init__(self, config: Config, run: Manifest, swarm: Swarm, optimizer: Optimizer) -> None:
         self._config, self._run, self._info, self._optimizer = config, run, swarm.info, optimizer
@@ -47,32 +85,6 @@ class PlanReporter:
         self._is_cpu = all(each.is_cpu for group in optimizer.param_groups for each in group["params"])
         self._reported_time = self._warned_of_epochs = False
         self._reported_speedup = 0.0
-
-    def report_start(self) -> None:
-        """Log the run's model, data and length, and the expected memory usage, disk usage and traffic."""
-        config, run, progress = self._config, self._run, self._optimizer.progress
-        trained = sum(each.numel() for group in self._optimizer.param_groups for each in group["params"])
-        adapters = f" ({quantity(trained)} in LoRA adapters of rank {run.lora.rank})" if run.lora else ""
-        weights_bytes, corpus = 4 * trained, self._info.dataset_size
-        disk_bytes = (
-            config.max_disk or run.disk_budget(weights_bytes) or default_budget(weights_bytes, 3 * weights_bytes)
-        )
-        hourly = size((config.max_upload or config.share * EXAMPLE_BITS_PER_S) * 3600 / 8)
-        link = "(--max-upload)" if config.max_upload else f"for every {rate(EXAMPLE_BITS_PER_S)} of upload bandwidth"
-        is_streamed = any(each.dataset for each in source.parse(config.data or run.data.corpus))
-        own = f"; this peer reads {', '.join(config.data)}" if config.data else ""
-        rows = {
-            "model": f"{run.model}, {quantity(self._parameters)} parameters{adapters}, {run.inner.optimizer}",
-            "data": run.data.description
-            + (f", about {quantity(corpus // (run.peers or 1))} tokens" if corpus else own),
-            "length": Amendment().describe_end(progress.rounds, progress.budget),
-            "memory": f"needs about {size(self._info.memory_bytes)} of {size(memory.installed_bytes())} of RAM",
-            "disk": f"up to {size(disk_bytes)} of checkpoints in '{config.home}'",
-            "traffic": f"exchanges use up to {hourly} per hour each way {link}"
-            + ("; streaming the data downloads about 3 bytes per token" if is_streamed else "")
-            + (f"; quota {size(config.quota)} per month" if config.quota else ""),
-        }
-        logger.info("plan:\n%s", "\n".join(f"  {name:<8} {text}" for name, text in rows.items()))
 
     def update(self, status: Status) -> None:
         """Log the estimated remaining time, the forecast and any warnings.
@@ -110,7 +122,7 @@ class PlanReporter:
     def _report_forecast(self, forecast: Forecast | None) -> None:
         if forecast and not 1 / FORECAST_CHANGE < self._reported_speedup / forecast.speedup < FORECAST_CHANGE:
             self._reported_speedup = forecast.speedup
-            logger.info(f"forecast: {forecast}")
+            logger.info(f"forecast: {forecast}{forecast.advice}")
 
     def describe_progress(self) -> str:
         """Describe the progress of the current round in one line.

@@ -18,7 +18,8 @@ from pathlib import Path
 from peer.daemon.config import Config, SavedSettings
 from peer.errors import ConfigError
 from peer.lm.data import source
-from peer.lm.data.loader import estimate_tokens, pin_commit
+from peer.lm.data.batch_size import fit_batch
+from peer.lm.data.loader import SourceLoader, estimate_tokens, pin_commit
 from peer.lm.data.source import Pin, Source, find_files, unreadable
 from peer.lm.manifest import LENGTH_KEYS, Manifest
 from peer.storage.home import Home
@@ -112,7 +113,8 @@ def pin_corpus(run: Manifest) -> Manifest:
 def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Path) -> Manifest:
     """Set the length of a new run based on the options, the manifest file or the size of the corpus.
 
-    If no length is specified, a run on a custom corpus is limited to `DEFAULT_EPOCHS` epochs.
+    If no length is specified, a run on a custom corpus is limited to `DEFAULT_EPOCHS` epochs. Unless there is a
+    manifest file, the batch of a pretrained model is fitted to the corpus.
 
     Args:
         config: The options that define the run.
@@ -131,6 +133,8 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
         # Do not store --peers in the manifest, because doing so would change the id of a shared run.
         logger.info(f"--peers applies only to this peer; the others must also pass --peers {config.peers}")
     is_pinned = any(each.pin for each in source.parse(sources))
+    if run.is_pretrained and config.data and not (config.run or is_pinned):
+        run = _with_fitted_batch(run, sources, cache)
 
     @activity("measuring the corpus")
     def tokens_in(epochs: float) -> int:
@@ -151,6 +155,16 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
     limit = tokens_in(DEFAULT_EPOCHS)
     planned = run.tokens or run.rounds * (run.inner_steps or math.inf) * run.tokens_per_step
     return replace(run, tokens=limit) if limit < planned else run
+
+
+@activity("measuring the corpus")
+def _with_fitted_batch(run: Manifest, sources: Sequence[str], cache: Path) -> Manifest:
+    loader = SourceLoader(run.load_tokenizer(), run.data.sequence_length, run.shards, run.seed, cache)
+    sizes = [size for each in source.parse(sources) if (size := loader.measure(each))]
+    if len(sizes) < len(sources):
+        return run
+    batch, length = fit_batch(run.data.batch, run.data.sequence_length, sizes)
+    return replace(run, data=replace(run.data, batch=batch, sequence_length=length))
 
 
 def complete_run(config: Config, run: Manifest) -> Manifest:

@@ -22,13 +22,15 @@ from peer.lm.data.sampler import Ints, heldout_batches
 from peer.lm.device import Backend, choose_backend, unused_gpu_warning
 from peer.lm.gradient_accumulation import GradientAccumulator
 from peer.lm.host_memory import training_need
+from peer.lm.loading import load_weights
+from peer.lm.lora import is_adapter, read_adapter
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.multi_gpu import DataParallelGradients, WorkerGroup, WorkerTask
 from peer.lm.placement import free_gpu_bytes, place_state
 from peer.lm.trainer import PrivateSample, Trainer, ValidationSet
 from peer.monitoring.events import TaskInfo
-from peer.storage import checkpoint
+from peer.storage import checkpoint_list
 from peer.storage.home import Home
 from peer.system import runtime
 from peer.system.cpu import avoid_fragmentation, keep_freed_memory, release_freed_memory
@@ -100,7 +102,7 @@ def set_up_training(
         trainer,
         lambda: _validation_windows(reader if data.validation == data.train else loader.open(data.validation), length),
     )
-    validation_set.windows(RESUMED_WAIT_S if checkpoint.newest(home.path) else NEW_WAIT_S)
+    validation_set.windows(RESUMED_WAIT_S if checkpoint_list.newest(home.path) else NEW_WAIT_S)
     return trainer, validation_set, PrivateSample(trainer, lambda: _private_windows(loader, data.validation))
 
 
@@ -137,7 +139,7 @@ def _initial_model(config: Config, run: Manifest, home: Home) -> nn.Module:
     Raises:
         ConfigError: If the hash of the weights does not match the manifest.
     """
-    if not run.init_hash or config.init is None or checkpoint.newest(home.path) is not None:
+    if not run.init_hash or config.init is None or checkpoint_list.newest(home.path) is not None:
         return causal_lm.initial_weights(run.config, run.seed)
     model = causal_lm.read_weights(config.init, run.config)
     if (found := causal_lm.weights_hash(model)) != run.init_hash:
@@ -155,6 +157,8 @@ def _gradient_accumulator(
     if run.lora:
         base = run.lora.find_base(run.base_cache, config.init)
         model = run.lora.load(base, run.config, backend.dtype, run.seed, backend.device)
+        if run.init_hash and config.init and is_adapter(config.init):  # Other peers download these weights.
+            load_weights(model, read_adapter(config.init))
     else:
         model = _initial_model(config, run, home)
     if workers is None:

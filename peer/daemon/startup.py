@@ -26,7 +26,7 @@ from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
 from peer.lm.models import configs, hub
 from peer.lm.models.quantization import require_bitsandbytes
 from peer.net.join_link import JoinLink
-from peer.storage import checkpoint
+from peer.storage import checkpoint_list
 from peer.storage.home import Home
 from peer.system import toml
 
@@ -70,7 +70,7 @@ def open_run(
                     _check_machine(config, run)
                 if config.init is None:
                     download_base(run, config, home)
-                elif hub.is_on_hub(config.init) and (run.lora or checkpoint.newest(home.path) is None):
+                elif hub.is_on_hub(config.init) and (run.lora or checkpoint_list.newest(home.path) is None):
                     hub.local_folder(config.init)  # A download must end before the swarm takes over the traffic count.
             yield run
         except ConfigError as error:

@@ -24,6 +24,9 @@ from peer.swarm.swarm import Swarm
 
 UNLIMITED_STEPS = 10**12
 
+SAVE_TOTAL_LIMIT = 2
+"""Number of its own checkpoints that a trainer keeps unless the script sets a limit. A run may last for weeks."""
+
 PAIRED = {"DPOTrainer", "RewardTrainer"}
 """Trainers whose batches contain two sequences for each sample."""
 
@@ -116,6 +119,9 @@ def _prepare(trainer: Any, swarm: Swarm, options: Options, changes: Changes) -> 
     for name in ("logging_steps", "eval_steps", "save_steps"):
         if 0 < (getattr(args, name) or 0) < 1:  # a fraction of the steps
             changes.set(args, name, math.ceil(getattr(args, name) * total_steps))
+    if args.save_total_limit is None and args.save_strategy != "no":
+        changes.set(args, "save_total_limit", SAVE_TOTAL_LIMIT)
+        logger.info("the trainer keeps its last %d checkpoints; set save_total_limit to keep more", SAVE_TOTAL_LIMIT)
     changes.set(trainer, "training_step", _record_steps(trainer, opt, swarm.run.unit))
     # The default callback must see the last step, so that it evaluates and saves the final model.
     final = FinalModel(opt, trainer.model)

@@ -17,7 +17,9 @@ from peer.lm.manifest import Manifest
 from peer.lm.model_source import ModelSource
 from peer.lm.models import causal_lm, configs, hub
 from peer.lm.models.tokenizer import Tokenizer
-from peer.storage import checkpoint
+from peer.monitoring import event_log
+from peer.monitoring.status import fold
+from peer.storage import checkpoint, checkpoint_list
 from peer.storage.home import RUN_FILE, Home
 
 logger = logging.getLogger(__name__)
@@ -83,7 +85,7 @@ def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> Mo
     Args:
         home: The peer's home directory.
         run: The manifest of the run that the checkpoint belongs to.
-        name: The checkpoint to load (see `peer.storage.checkpoint.select`). Defaults to the latest readable checkpoint.
+        name: The checkpoint to load (see `checkpoint_list.select`). Defaults to the latest readable checkpoint.
 
     Raises:
         ConfigError: If the checkpoint does not exist or is damaged.
@@ -92,18 +94,26 @@ def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> Mo
     if name is None or name == "latest":
         found = checkpoint.load(home.path, run.run_id, parts)
     else:
-        path = checkpoint.select(home.path, name).path
+        path = checkpoint_list.select(home.path, name).path
         found = checkpoint.read(path, run.run_id, parts)
     if found is None:
         raise ConfigError(f"there is no checkpoint in home '{home.path}' yet; wait until the peer has saved one")
     for warning in found.warnings:
         logger.info(warning)
     last = found.state.validation
-    entry = checkpoint.clearly_better(home.path, run.run_id, last) if name is None else None
+    entry = checkpoint_list.clearly_better(home.path, run.run_id, last) if name is None else None
     if last and entry and (best := entry.validation):
         losses = f"{best.loss:.2f} instead of {last.loss:.2f}"
         logger.warning(f"round {best.round} has a lower validation loss ({losses}); select it with --checkpoint best")
-    return ModelSource(found.state.model_tensors, found.state.round, "a checkpoint of one peer", recorded=last)
+    is_agreed = name in (None, "latest") and not found.warnings and _has_agreed(home, found.state.round)
+    origin = "the model on which the peers ended" if is_agreed else "a checkpoint of one peer"
+    return ModelSource(found.state.model_tensors, found.state.round, origin, recorded=last, is_agreed=is_agreed)
+
+
+def _has_agreed(home: Home, round: int) -> bool:
+    """Return whether the peer in `home` has ended in this round, on one model with other peers."""
+    status = fold(event_log.read(home.events))
+    return status.is_one_model and status.round == round and status.exchanges > 0
 
 
 def load_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:

@@ -7,7 +7,10 @@ trainable parameters. The swarm averages them like any other weights.
 from __future__ import annotations
 
 import hashlib
+import json
+import os
 import re
+import shutil
 import warnings
 from collections.abc import Mapping
 from contextlib import suppress
@@ -86,6 +89,7 @@ class LoraConfig:
             return cache
         if not (init or self.base):
             raise ConfigError("the base model is missing or damaged; pass its folder to peer join with --init")
+        init = base_model_of(init) if init else None
         may_ask_peers = init is None and self.serve != "never"
         folder = hub.local_folder(init or Path(self.base), wait=not may_ask_peers)
         if _hash_files(folder) != self.files:
@@ -97,8 +101,7 @@ class LoraConfig:
             for name, _, _ in self.files:
                 if (cache / name).resolve() != (target := (folder / name).resolve()):
                     (cache / name).unlink(missing_ok=True)
-                    with suppress(FileExistsError):  # another peer on this machine created the symlink first
-                        (cache / name).symlink_to(target)
+                    _link_or_copy(target, cache / name)
         except OSError as error:
             raise ConfigError(f"cannot write '{cache}' ({error.strerror}); set HF_HOME to another folder") from error
         return cache
@@ -160,6 +163,36 @@ class LoraConfig:
         save_file(
             {PREFIX + name.replace(".default.", "."): weights[name].clone() for name in names}, folder / WEIGHTS_FILE
         )
+
+
+def _link_or_copy(target: Path, path: Path) -> None:
+    try:
+        path.symlink_to(target)
+    except FileExistsError:  # Another peer on this machine was faster.
+        pass
+    except OSError:  # The drive has no symbolic links. A partial copy fails its checksum, and is then replaced.
+        shutil.copyfile(target, path)
+
+
+def is_adapter(folder: Path) -> bool:
+    """Return whether a folder holds an adapter rather than a complete model."""
+    return any(os.path.exists(folder / name) for name in (WEIGHTS_FILE, CONFIG_FILE))
+
+
+def base_model_of(init: Path) -> Path:
+    """Return the base model of an adapter from `LoraConfig.save_adapter`, or `init` itself if that is no adapter.
+
+    Raises:
+        ConfigError: If the adapter does not name its base model.
+    """
+    if not is_adapter(init):
+        return init
+    try:
+        config = json.loads((init / CONFIG_FILE).read_bytes())
+        name, commit = config["base_model_name_or_path"], config.get("revision")
+        return Path(f"{hub.HUB}{name}@{commit}" if commit else name)
+    except (OSError, ValueError, LookupError, TypeError) as error:
+        raise ConfigError(f"the adapter in '{init}' does not name its base model ({error}); export it again") from error
 
 
 def read_adapter(folder: Path) -> dict[str, Tensor]:

@@ -25,15 +25,17 @@ from pydantic import BeforeValidator, Field
 from torch import nn
 
 from peer.core.amendment import UNLIMITED_ROUNDS
+from peer.core.state import hash_tensors, shapes_of, state_of
 from peer.errors import ConfigError, ProtocolError
 from peer.lm.data import source
-from peer.lm.lora import CONFIG_FILE, WEIGHTS_FILE, LoraConfig
+from peer.lm.definition import MAX_WARMUP_SHARE, min_warmup_tokens
+from peer.lm.lora import LoraConfig, base_model_of, is_adapter, read_adapter
 from peer.lm.models import causal_lm, configs, hub, tokenizer
 from peer.lm.models.chat import ChatFormat, extract_format
 from peer.lm.models.tokenizer import Tokenizer
 from peer.lm.redistribution import report_redistribution
 from peer.optim.inner import InnerConfig, ScheduleConfig
-from peer.optim.outer import OuterConfig
+from peer.optim.outer_rule import OuterConfig
 from peer.run import MIN_ROUNDS, OMITTED, RESTRICTED, FetchFile, Run
 from peer.storage.home import RUN_FILE, Home
 from peer.system import files, toml
@@ -42,12 +44,6 @@ from peer.units import parse_duration
 LENGTH_KEYS = frozenset({"rounds", "tokens", "epochs", "duration"})
 ROUND_S = 120.0
 """Default duration of a round, in seconds."""
-
-MIN_WARMUP_STEPS, MAX_WARMUP_SHARE = 100, 0.1
-"""Parameters that determine the minimum warm-up length of a run with a token budget.
-
-The warm-up lasts at least `MIN_WARMUP_STEPS` steps or `MAX_WARMUP_SHARE` of the budget, whichever is shorter.
-"""
 
 NOT_A_LANGUAGE_MODEL = "this run belongs to a program that uses peer.Swarm; train or load its model with that program"
 
@@ -221,7 +217,7 @@ class Manifest(Run):
 
         Args:
             init: A folder or hf:OWNER/NAME. If the model was exported with `peer export`, the new run inherits the
-                settings of the original run.
+                settings of the original run. An exported adapter is trained further.
             model: If given, the model configuration to use instead of the folder's config.json.
             rank: If given, LoRA adapters of this rank are trained instead of all weights.
             serve_base: Whether peers serve the base model of a LoRA run (see `peer.lm.redistribution.choose_serving`).
@@ -231,10 +227,11 @@ class Manifest(Run):
             PeerError: If the model cannot be downloaded or loaded.
         """
         run = cls.without_weights(init, model, rank, load_in_4bit)
-        folder = hub.local_folder(init)
+        folder = hub.local_folder(base := base_model_of(init))
         if run.lora:
             causal_lm.check_folder(folder, run.config)
-            return replace(run, lora=run.lora.with_base(init, serve_base)).check()
+            init_hash = run._hash_adapter(init) if is_adapter(init) else ""
+            return replace(run, lora=run.lora.with_base(base, serve_base), init_hash=init_hash).check()
         return replace(run, init_hash=causal_lm.weights_hash_of_folder(folder, run.config)).check()
 
     @classmethod
@@ -252,8 +249,8 @@ class Manifest(Run):
         if load_in_4bit and not rank:
             raise ConfigError("--load-in-4bit freezes the model, so it needs adapters; add --lora 16")
         folder = hub.local_folder(init, with_weights=False)
-        if any(os.path.exists(folder / name) for name in (WEIGHTS_FILE, CONFIG_FILE)):
-            raise ConfigError(f"'{init}' is an adapter; use a complete model, such as one from peer export --merge")
+        if is_adapter(folder):
+            return cls._from_adapter(init)
         if os.path.exists(folder / RUN_FILE) and os.path.exists(folder / "config.json"):
             run = replace(cls.load(folder / RUN_FILE).unsigned(), peers=None)
             run = replace(run, config=configs.resolve_config(model)) if model else run
@@ -276,6 +273,23 @@ class Manifest(Run):
         if run.lora:
             run = replace(run, lora=None)._with_fine_tuning_defaults()
         return run
+
+    @classmethod
+    def _from_adapter(cls, folder: Path) -> Manifest:
+        """Return the run of an exported adapter. Its batch is reset, because it was fitted to other data."""
+        run = cls.load(folder / RUN_FILE) if os.path.exists(folder / RUN_FILE) else None
+        if run is None or run.lora is None or run.data.paths:
+            raise ConfigError(
+                f"'{folder}' is an adapter, but not a folder from peer export; merge it into its base model first"
+            )
+        return replace(run.unsigned(), peers=None, data=run._with_lora_defaults().data)
+
+    def _hash_adapter(self, folder: Path) -> str:
+        """Return the `init_hash` of a run that starts from an adapter."""
+        state, adapter = state_of(self.build_on_meta(), with_frozen=False), read_adapter(folder)
+        if shapes_of(adapter) != shapes_of(state.model_tensors):
+            raise ConfigError(f"the adapter in '{folder}' cannot be trained further; use: peer export --merge")
+        return hash_tensors(adapter)
 
     @classmethod
     def choose(
@@ -309,7 +323,7 @@ class Manifest(Run):
         manifest.check_lora(rank, load_in_4bit)
         manifest.check_serving(serve_base)
         if init is not None:
-            report_redistribution(init, manifest.lora.serve if manifest.lora else None)
+            report_redistribution(base_model_of(init), manifest.lora.serve if manifest.lora else None)
         return manifest
 
     @classmethod
@@ -422,7 +436,7 @@ class Manifest(Run):
         return replace(run, schedule=replace(schedule, warmup_rounds=max(schedule.warmup_rounds, min_warmup))).check()
 
     def _min_warmup_tokens(self, budget: int) -> float:
-        return min(MIN_WARMUP_STEPS * self.tokens_per_step, MAX_WARMUP_SHARE * budget)
+        return min_warmup_tokens(self.tokens_per_step, budget)
 
     def disk_budget(self, weights_bytes: int) -> int | None:
         """Return the disk budget in bytes for a LoRA run, or None for other runs.

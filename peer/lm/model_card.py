@@ -66,6 +66,8 @@ def describe_data(sources: Sequence[str]) -> str:
 
 def _describe_verification(found: ModelSource) -> str:
     evaluation = "evaluated on the exporting machine" if found.measurement else "not evaluated during the export"
+    if found.is_agreed:
+        return f"{evaluation}; at the end of the run, most peers were measured to hold this model"
     if not found.peers:
         return f"{evaluation}; the export did not ask other peers for their models"
     return f"{evaluation}; the models of {found.agreeing} of {counted(found.asked, 'randomly chosen peer')} agree"

@@ -74,6 +74,7 @@ class ModelSource:
         asked: Number of peers that were asked for their model, including those that did not send it.
         vote: Whether the peers that agree are a majority, or None for a checkpoint.
         credits: The invited members of the run and their work.
+        is_agreed: Whether this is a checkpoint whose peer has measured most others to hold the same model.
     """
 
     weights: Tensors
@@ -85,6 +86,7 @@ class ModelSource:
     asked: int = 0
     vote: Vote | None = None
     credits: tuple[Credit, ...] = ()
+    is_agreed: bool = False
 
     @property
     def agreeing(self) -> int:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 
 from peer.averaging.codec import ONE_BIT_RATIO
@@ -15,28 +13,10 @@ from peer.averaging.pacing import BandwidthBudget
 from peer.core.forecast import Forecast, Machine, estimate_speedup, run_seconds, with_auxiliary
 from peer.core.state import shapes_of
 from peer.errors import ConfigError
+from peer.lm.machines import MachineGroup, parse_group
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.units import counted, parse_count, parse_rate, rate, size
-
-GPU_TFLOPS = {
-    "t4": 13,
-    "rtx3060": 17,
-    "rtx3070": 27,
-    "rtx3080": 40,
-    "rtx3090": 47,
-    "rtx4060": 20,
-    "rtx4070": 38,
-    "rtx4080": 64,
-    "rtx4090": 104,
-    "rtx5090": 135,
-    "a100": 140,
-    "h100": 350,
-}
-"""Assumed TFLOP/s in training. These are fractions of the data sheets' peak rates, and have not been measured."""
-
-FLOPS_PER_PARAMETER = 7
-"""Operations per parameter and token: six in the matrix products, and about one in the attention."""
+from peer.units import counted, rate, size
 
 RECOMMENDED_SWEEPS = 900
 """Number of sweeps with which eight equal peers reach two thirds of their total speed."""
@@ -45,8 +25,6 @@ MIN_AUXILIARY_GAIN = 1.05
 
 WEIGHTS_PER_CORE_S = 15e6
 """Number of weights that one core of an auxiliary peer averages per second, as measured by benchmarks/auxiliary.py."""
-
-_GROUP = re.compile(r"(?:([1-9]\d{0,5})x)?([a-z][^@]*|[\d.]+[km]?)@(.+)", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -120,8 +98,7 @@ def plan_run(run: Manifest, groups: Sequence[str]) -> Plan:
 
     Args:
         run: The run.
-        groups: At least one description of the form "[COUNTx]GPU@UPLOAD", such as "4xrtx3090@20Mbit". In place of a key
-            of `GPU_TFLOPS`, GPU may be a number of tokens per second with a suffix, such as "45k".
+        groups: At least one description of machines (see `parse_group`).
 
     Raises:
         ConfigError: If a description is invalid, or if the run trains adapters or has no exchanges.
@@ -133,7 +110,7 @@ def plan_run(run: Manifest, groups: Sequence[str]) -> Plan:
         )
     shapes = shapes_of(causal_lm.trained_parameters(causal_lm.build_on_meta(run.config)))
     model = SlicedModel(shapes, run.exchange.codec)
-    machines = [_parse_machine(group, model, run.tokens_per_step) for group in groups]
+    machines = [_machine(parse_group(group), model, run.tokens_per_step) for group in groups]
     speeds = [each.speed for each in machines]
     total_speed = sum(each.count * each.speed for each in machines)
     round_s = run.round_seconds or (run.inner_steps or 1) * run.tokens_per_step / max(speeds)
@@ -158,26 +135,7 @@ def plan_run(run: Manifest, groups: Sequence[str]) -> Plan:
     )
 
 
-def _parse_machine(group: str, model: SlicedModel, tokens_per_step: int) -> Machine:
-    if (match := _GROUP.fullmatch(group)) is None:
-        raise ConfigError(
-            f"'{group}' does not describe machines; write [COUNTx]GPU@UPLOAD with a COUNT from 1 to 999999, "
-            "such as 4xrtx3090@20Mbit"
-        )
-    count, gpu, upload = match.groups()
-    sweep_s = 8 * model.slice_bytes * model.count / BandwidthBudget().allowance(parse_rate(upload))
-    speed = _tokens_per_s(gpu, sum(model.sizes.values()))
-    return Machine(speed, sweep_s, int(count or 1), tokens_per_step / speed)
-
-
-def _tokens_per_s(gpu: str, parameters: int) -> float:
-    if tflops := GPU_TFLOPS.get(gpu.lower()):
-        return 1e12 * tflops / (FLOPS_PER_PARAMETER * parameters)
-    if gpu[-1].isalpha():  # Without a suffix, a number such as 4090 more likely names a GPU than a speed.
-        with suppress(ConfigError):
-            if speed := parse_count(gpu):
-                return speed
-    raise ConfigError(
-        f"unknown GPU '{gpu}'; choose from {', '.join(GPU_TFLOPS)}, or give the tokens per second that "
-        "peer benchmark reports, in thousands, such as 45k or 0.8k"
-    )
+def _machine(group: MachineGroup, model: SlicedModel, tokens_per_step: int) -> Machine:
+    sweep_s = 8 * model.slice_bytes * model.count / BandwidthBudget().allowance(group.up_bits_per_s)
+    speed = group.speed(sum(model.sizes.values()), tokens_per_step)
+    return Machine(speed, sweep_s, group.count, tokens_per_step / speed)

@@ -40,6 +40,12 @@ Several batches are needed to estimate the standard error of a change in loss.
 
 RETRY_S = 30.0
 
+EPOCHS_PER_ROUND = 1 << 20
+"""A peer without a read position starts at this multiple of the round, an epoch that it cannot have reached before.
+
+It may have lost its disk, and would otherwise repeat its batches.
+"""
+
 logger = logging.getLogger(__name__)
 
 
@@ -77,6 +83,11 @@ class Trainer:
         self._failed_updates = self._revision = 0
         self._reset_scaler()
 
+    @property
+    def split(self) -> str:
+        """How much of the data is held out for validation, in words."""
+        return self._reader.split
+
     def step(self, optimizer: Optimizer) -> None:
         """Perform one inner step.
 
@@ -88,6 +99,8 @@ class Trainer:
             return optimizer.finished
 
         began_s, info = runtime.monotonic(), self._info
+        if not self.cursor.places:
+            self.cursor = self._reader.start(optimizer.shard, EPOCHS_PER_ROUND * optimizer.progress.round)
         cursor = self.cursor if self.cursor.shard == optimizer.shard else self.cursor.moved(optimizer.shard)
         try:
             batch, cursor = self._reader.read(cursor, self._run.data.batch, is_cancelled)

@@ -56,7 +56,8 @@ class Verifier:
             self._model.to(self._device)
         with activity(_MEASURING):
             loss = mean_loss(self._model, self._batches, self._device)
-        self._baseline = Measurement(loss, loss, "random weights" if run.init_hash else "the initial weights", data)
+        baseline = "the base model" if run.lora else "random weights"
+        self._baseline = Measurement(loss, loss, baseline if run.init_hash else "the initial weights", data)
 
     def measure(self, weights: Tensors) -> Measurement:
         """Return the loss of the weights. The loss is NaN if the model cannot run with them.

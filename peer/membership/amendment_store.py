@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
@@ -18,11 +17,9 @@ from peer.core.amendment import Amendment, signed_content
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.identity import Identity, verify
 from peer.net.base import Member, Network, Stream, open_request, refuse, wait_for_event
+from peer.run import Run
 from peer.system import files, runtime
 from peer.wire.peer_pb2 import AmendmentRequest, AmendmentUpdate, Message
-
-if TYPE_CHECKING:  # peer.run imports torch, which `peer top` does not need
-    from peer.run import Run
 
 COMPARE_S = 30.0
 """Mean interval, in seconds, between version comparisons with a random peer while the amendment is unchanged."""

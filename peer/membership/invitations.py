@@ -7,9 +7,9 @@ import itertools
 from collections.abc import Sequence
 from dataclasses import replace
 
-from peer.core.access import MAX_AUXILIARIES, MAX_INVITED, NAME, SECRET_BYTES, AccessList
+from peer.core.access import MAX_AUXILIARIES, MAX_INVITED, NAME, ORGANIZER, SECRET_BYTES, AccessList
 from peer.errors import ConfigError
-from peer.membership.organizer import ORGANIZER, organizer_key, with_organizer
+from peer.membership.organizer import organizer_key, with_organizer
 from peer.net.addresses import format_transport
 from peer.net.join_link import JoinLink
 from peer.run import Run

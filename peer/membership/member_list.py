@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 from statistics import median_low
-from typing import TYPE_CHECKING
 
 from pydantic import TypeAdapter
 
@@ -29,12 +28,9 @@ from peer.membership.quorum import MAX_VOTERS, Quorum
 from peer.membership.sampling import CLOCK_SLACK_S, MAX_PER_PARTNER, PeerSample
 from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_any, open_request
 from peer.net.dht_keys import SwarmSize
+from peer.run import Run
 from peer.system import files, runtime
 from peer.wire.peer_pb2 import Message
-
-if TYPE_CHECKING:  # peer.run imports torch, which `peer top` does not need
-    from peer.run import Run
-
 
 logger = logging.getLogger(__name__)
 

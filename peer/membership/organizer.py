@@ -12,10 +12,9 @@ from pathlib import Path
 from statistics import median_high, median_low
 from typing import TypeVar
 
-from peer.core.access import MAX_BLOCKED, PEER_ID, AccessList
+from peer.core.access import MAX_BLOCKED, ORGANIZER, PEER_ID, AccessList
 from peer.core.amendment import UNLIMITED_ROUNDS, Amendment, Decay, Rollback, next_version
 from peer.core.member import Member
-from peer.core.state import all_finite
 from peer.core.token_count import tokens_at_round
 from peer.errors import ConfigError
 from peer.identity import Identity
@@ -26,15 +25,12 @@ from peer.monitoring.status import read_status
 from peer.net.hivemind_node import prefer_ports
 from peer.optim.inner import check_schedule
 from peer.run import Run
-from peer.storage import checkpoint
+from peer.storage import checkpoint_list
 from peer.storage.home import Home
 from peer.system import files, runtime
 from peer.units import quantity
 
 RunT = TypeVar("RunT", bound=Run)
-
-ORGANIZER = "organizer"
-"""The name under which the organizer's own peer is invited."""
 
 PLACEHOLDER_VERSION = 1
 """Version of the amendment that a restored home uses until a peer sends the real one, which is always newer."""
@@ -325,7 +321,7 @@ def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequenc
     Raises:
         ConfigError: If there is no majority and `strict` is set.
     """
-    saved, rollback = checkpoint.newest(home.path), amendment.rollback
+    saved, rollback = checkpoint_list.newest(home.path), amendment.rollback
     if rollback and home.rollback.exists() and (saved is None or saved.generation < rollback.generation):
         return rollback.round  # the rollback was requested but has not been applied yet
     rounds = {each.peer_id: each.round for each in connected if amendment.access.check(each.peer_id) is None}
@@ -354,7 +350,7 @@ def present_tokens(home: Home, round: int, connected: Sequence[Member]) -> int:
     with suppress(ConfigError):  # raised if no peer has run in this home
         if (status := read_status(home)).round == round and status.swarm_tokens:
             return status.swarm_tokens
-    states = [checkpoint.newest(home.path), *(member.summary for member in connected)]
+    states = [checkpoint_list.newest(home.path), *(member.summary for member in connected)]
     return tokens_at_round(round, [(each.round, each.tokens) for each in states if each])
 
 
@@ -365,6 +361,9 @@ def pin_checkpoint(home: Home, run: Run, path: Path) -> None:
         ConfigError: If the checkpoint is damaged, has non-finite weights, belongs to another run, or cannot be copied.
             In these cases, the previously pinned checkpoint is kept.
     """
+    from peer.core.state import all_finite  # The other commands of the organizer start faster without torch.
+    from peer.storage import checkpoint
+
     new, old = home.rollback.with_suffix(".new"), home.rollback.with_suffix(".old")
     try:
         shutil.rmtree(new, ignore_errors=True)

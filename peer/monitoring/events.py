@@ -223,6 +223,7 @@ class ExchangeDone(Event):
         mean, or null if it was not measured
     exchange_id: identifier of the exchange (32 hexadecimal digits), shared by both peers
     allowance_bits_per_s: rate at which exchanges may upload, as in the `round` event
+    is_relayed: whether the traffic passed through a relay, null for the responder
     """
 
     kind = "exchange"
@@ -241,6 +242,7 @@ class ExchangeDone(Event):
     divergence: float | None = None
     exchange_id: str = ""
     allowance_bits_per_s: float | None = None
+    is_relayed: bool | None = None
 
 
 @dataclass(frozen=True)
@@ -294,6 +296,7 @@ class Activity(Event):
     downloaded: fraction of the state that has arrived, in steps of 0.01, or null unless the peer is downloading it
     readers: number of peers that are downloading this peer's state
     served_bytes: bytes sent in downloads of this peer's state that have ended since the daemon started
+    is_one_model: whether the peer serves a final model that most peers were measured to hold
     """
 
     kind = "activity"
@@ -302,6 +305,7 @@ class Activity(Event):
     downloaded: float | None = None
     readers: int = 0
     served_bytes: int = 0
+    is_one_model: bool = False
 
 
 @dataclass(frozen=True)
@@ -386,7 +390,7 @@ class StateDecision(Event):
 
 @dataclass(frozen=True)
 class Amended(Event):
-    """The peer applied an organizer's amendment. In an amended run, this event is also logged before `start`.
+    """The peer applied an organizer's amendment. If it changes the training, it is also logged before `start`.
 
     version: version of the amendment
     rounds: new total number of rounds

@@ -104,6 +104,7 @@ class Status:
         month_bytes: Bytes sent and received in this calendar month.
         has_checkpoint: Whether the home directory contains a checkpoint. The log does not show whether it was deleted.
         has_download: Whether the home directory contains a partial download of the state.
+        is_one_model: Whether the run has ended, and most peers were measured to hold this peer's model.
         state_syncs: Number of state downloads from other peers since training began.
         paused: Details of the current pause, or None if the daemon is not paused.
         stopped: Details of the shutdown, or None if the daemon is still running or was killed.
@@ -170,6 +171,7 @@ class Status:
     checkpoint_round: int | None = None
     checkpoint_time: str | None = None
     has_download: bool = False
+    is_one_model: bool = False
     state_syncs: int = 0
     downloaded: float | None = None
     readers: int = 0
@@ -241,6 +243,8 @@ def update(status: Status, record: EventRecord) -> Status:
         for name in (record.keys() & vars(status).keys()) - set(_COUNTS):
             if name != "rounds" or record[name]:  # A value of 0 means that the number of rounds is unknown.
                 setattr(status, name, record[name])
+    if kind in ("activity", "stop"):
+        status.is_one_model = record.get("is_one_model") or record.get("verdict") == "one-model"
     match kind:
         case "round":
             _add_round(status, record)

@@ -20,7 +20,8 @@ from peer.core.fingerprint import Projection
 from peer.core.member import Claims, Member
 from peer.core.state import State
 from peer.core.token_count import MIN_WORK_WEIGHT, bound_weight, plausible_speeds
-from peer.optim.outer import OUTER_STEPS_PER_LAG, local_update_norm, outer_step
+from peer.optim.outer import local_update_norm, outer_step
+from peer.optim.outer_rule import OUTER_STEPS_PER_LAG
 from peer.replica.replica import Replica, RoundStats, WeightDelta
 from peer.run import Run
 

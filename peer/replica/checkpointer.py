@@ -24,7 +24,7 @@ from peer.errors import Cancelled
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Alarm, Checkpoint
 from peer.replica.save_schedule import SaveSchedule
-from peer.storage import checkpoint, retention, staging
+from peer.storage import checkpoint, checkpoint_list, retention, staging
 from peer.storage.checkpoint import Contents, Label
 from peer.storage.staging import Blocks, StagedChunks, StagingBuffer
 from peer.system import files, memory, runtime
@@ -84,13 +84,13 @@ class Checkpointer:
     @property
     def best(self) -> Validation | None:
         """The lowest loss of any checkpoint on the most recently used validation set."""
-        entry = retention.current_best(checkpoint.managed_entries(self._home, self._run_id))
+        entry = retention.current_best(checkpoint_list.managed_entries(self._home, self._run_id))
         return entry.validation if entry else None
 
     @property
     def fallback(self) -> str:
         """A phrase that names the checkpoint from which the peer would resume, for messages about failed saves."""
-        last = checkpoint.newest(self._home)
+        last = checkpoint_list.newest(self._home)
         return f"the checkpoint of round {last.round} is kept" if last else "no checkpoint exists yet"
 
     @property
@@ -264,5 +264,5 @@ class Checkpointer:
         return self._best_losses.get((validation.dataset, generation), math.inf)
 
     def _read_best_losses(self) -> dict[retention.Series, float]:
-        best = retention.best_by_series(checkpoint.managed_entries(self._home, self._run_id))
+        best = retention.best_by_series(checkpoint_list.managed_entries(self._home, self._run_id))
         return {series: entry.validation.loss for series, entry in best.items() if entry.validation}

@@ -38,15 +38,8 @@ from peer.core.summary import StateSummary, WeightsStatus
 from peer.core.token_count import MAX_STEP_RATIO, plausible_speeds
 from peer.core.validation import Validation
 from peer.errors import OutOfMemory
-from peer.optim.outer import (
-    OUTER_STEPS_PER_LAG,
-    Conditions,
-    OuterSettings,
-    SwarmSpeeds,
-    local_update_norm,
-    momentum_of,
-    outer_step,
-)
+from peer.optim.outer import local_update_norm, momentum_of, outer_step
+from peer.optim.outer_rule import OUTER_STEPS_PER_LAG, Conditions, OuterSettings, SwarmSpeeds
 from peer.replica.projection import find_frozen, project_frozen, project_weights
 from peer.replica.round_clock import RoundClock
 from peer.replica.status import ReplicaStatus

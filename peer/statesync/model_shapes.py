@@ -9,12 +9,12 @@ from contextlib import suppress
 
 import torch
 
+from peer.core.access import ORGANIZER
 from peer.core.member import Member
 from peer.core.state import State
 from peer.core.version import PROTOCOL
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.membership.member_list import MemberList
-from peer.membership.organizer import ORGANIZER
 from peer.membership.quorum import find_majority
 from peer.statesync.ballots import MAX_ASKED, TIMEOUT_S
 from peer.statesync.run_config import MAX_POLL_S

@@ -8,7 +8,7 @@ from contextlib import suppress
 from peer.errors import ConfigError
 from peer.optim.outer import reset_to_anchor
 from peer.statesync.resume import CheckpointLoader
-from peer.storage import checkpoint
+from peer.storage import checkpoint_list
 
 
 class RecoveryPolicy:
@@ -72,5 +72,5 @@ class Recovery:
         advice = f"; list the available checkpoints with: peer checkpoints{loader.home.option}"
         raise ConfigError(
             f"training diverged again after restoring an earlier state: {why}. Check the data and the hardware, try "
-            f"float32, or lower the learning rate{advice if checkpoint.newest(loader.home.path) else ''}"
+            f"float32, or lower the learning rate{advice if checkpoint_list.newest(loader.home.path) else ''}"
         )

@@ -13,7 +13,7 @@ from peer.errors import ConfigError
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import StateDecision
 from peer.statesync.replacer import StateReplacer
-from peer.storage import checkpoint
+from peer.storage import checkpoint, checkpoint_list
 from peer.storage.home import Home
 from peer.units import duration
 
@@ -63,7 +63,7 @@ class CheckpointLoader:
         """
 
         def read() -> checkpoint.LoadedCheckpoint:
-            entry = checkpoint.select(self.home.path, name)
+            entry = checkpoint_list.select(self.home.path, name)
             if entry.generation < min_generation:
                 raise ConfigError(
                     f"checkpoint '{entry.path}' predates the organizer's rollback; export it, or choose a later one: "
@@ -90,7 +90,7 @@ class CheckpointLoader:
             checkpoints.best if checkpoints else None, state.validation
         )
         logger.info("resuming at round %d from a checkpoint that is %s old", state.round, duration(loaded.age_s))
-        best = checkpoint.clearly_better(self.home.path, self._run_id, state.validation)
+        best = checkpoint_list.clearly_better(self.home.path, self._run_id, state.validation)
         if suggests_best and best is not None and best.time > loaded.time:
             logger.warning(
                 f"the weights of round {best.round} are newer and better, but were saved without the optimizer's "

@@ -7,7 +7,7 @@ import logging
 from peer.core.amendment import Rollback
 from peer.errors import ConfigError
 from peer.statesync.resume import CheckpointLoader
-from peer.storage import checkpoint
+from peer.storage import checkpoint_list
 
 logger = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ class RollbackFollower:
         logger.info("the organizer has rolled the run back to round %d", order.round)
         pinned = loader.home.rollback
         try:
-            if pinned.exists() and checkpoint.select(loader.home.path, str(pinned)).sha256 == order.sha256:
+            if pinned.exists() and checkpoint_list.select(loader.home.path, str(pinned)).sha256 == order.sha256:
                 state = await loader.read(str(pinned))
                 state.generation = order.generation
                 await loader.restore(state, "checkpoint", "rollback", "the organizer has rolled the run back")

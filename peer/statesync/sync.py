@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
 from peer.core.member import Member
-from peer.core.summary import Stage, StateSummary
+from peer.core.summary import NON_IID_ADVICE, Stage, StateSummary
 from peer.errors import ConfigError
 from peer.membership.member_list import MemberList
 from peer.monitoring.event_log import EventLog
@@ -74,6 +74,7 @@ class StateSync:
     Attributes:
         is_busy: Whether `poll` is downloading or measuring a state.
         has_met_swarm: Whether a member has answered the last vote, and no model was left to download.
+        obstacle: The reason if this peer has rejected the last model that it measured, or else an empty string.
     """
 
     def __init__(
@@ -93,6 +94,7 @@ class StateSync:
         self.fetcher = StateFetcher(members, self._replica, home, events, lambda donor: self._reject([donor]))
         self.is_busy = False
         self.has_met_swarm = False
+        self.obstacle = ""
         # The weights of a rollback and those at the end of the run are new models, which no earlier failure delays.
         self._backoffs = defaultdict[tuple[int, Stage], Backoff](Backoff)
         self._backoff = Backoff()  # that of the latest download
@@ -325,4 +327,7 @@ class StateSync:
             if self._run.organizer:
                 detail += "; the organizer can make them continue from a checkpoint with `peer run rollback`"
             detail += ". To use their model anyway, join with a new --home"
+        if decision.reason == "worse" and not self._run.exchange.non_iid:
+            detail += f". {NON_IID_ADVICE}"
+        self.obstacle = f"this peer has {detail}" if decision.reason == "worse" else ""
         self._events.write(StateDecision(round, donor, decision.action == "replace", decision.reason, detail))

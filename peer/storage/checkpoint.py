@@ -20,10 +20,8 @@ the user are never deleted.
 from __future__ import annotations
 
 import errno
-import hashlib
 import json
 import os
-import re
 import shutil
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -37,39 +35,33 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from peer.core.state import SCALARS, State, Tensors, all_finite, has_nan
-from peer.core.validation import TOLERANCE, Validation, with_margin
+from peer.core.validation import Validation
 from peer.errors import Cancelled, ConfigError
 from peer.storage import retention, tensor_file
+from peer.storage.checkpoint_list import (
+    ABOUT,
+    FORMAT,
+    MANAGED,
+    OPTIMIZER,
+    WEIGHTS,
+    CheckpointEntry,
+    DamagedCheckpoint,
+    check,
+    checkpoint_paths,
+    describe,
+    find_entry,
+    is_copy,
+    managed_entries,
+    save_number,
+    verify,
+)
 from peer.storage.tensor_file import Chunk, FileLayout
 from peer.system import files, runtime
 
-FORMAT = 5
 MODEL_PARTS, OPTIMIZER_PARTS = ("weights", "fixed", "buffers"), ("anchor", "inner", "extra")
 PARTS = (*MODEL_PARTS, *OPTIMIZER_PARTS)
-WEIGHTS, OPTIMIZER, ABOUT = "weights.safetensors", "optimizer.safetensors", "state.json"
-MANAGED = ".managed"
 NEW, OLD = ".new-", ".old-"
 """Folder name prefixes for checkpoints that are being written (`NEW`) or deleted (`OLD`)."""
-
-_NAME = re.compile(r"round-\d{8,}-step-\d{8,}-save-(\d{8,})")
-
-
-@dataclass(frozen=True, kw_only=True)
-class CheckpointEntry(retention.CheckpointInfo):
-    """Description of a checkpoint on disk.
-
-    Attributes:
-        sha256: Hexadecimal digest of the weights file.
-        managed: Whether the retention policy may delete the checkpoint. False if the user has added or renamed it.
-    """
-
-    path: Path
-    run_id: str
-    round: int
-    step: int
-    tokens: int
-    sha256: str
-    managed: bool
 
 
 @dataclass(frozen=True)
@@ -143,172 +135,8 @@ class LoadedCheckpoint:
         return max(0.0, runtime.time() - self.time)
 
 
-class DamagedCheckpoint(ConfigError):
-    """Raised when a checkpoint cannot be read.
-
-    Attributes:
-        problem: The error message without the suggested remedy.
-    """
-
-    def __init__(self, path: Path, reason: str) -> None:
-        self.problem = f"checkpoint '{path}' cannot be read ({reason})"
-        super().__init__(f"{self.problem}; choose another checkpoint")
-
-
 class NonFiniteState(ValueError):
     """Raised when a state cannot be saved because it contains NaN or infinity."""
-
-
-# ---------------------------------------------------------------- listing
-
-
-def checkpoint_paths(folder: Path) -> list[Path]:
-    """Return the paths of all checkpoints, most recently written first. Renamed checkpoints are listed last."""
-    found = [path for path in folder.glob("[!.]*") if _NAME.fullmatch(path.name) or os.path.exists(path / ABOUT)]
-    return sorted(found, key=lambda path: (_save_number(path), path), reverse=True)
-
-
-def entries(home: Path) -> list[CheckpointEntry]:
-    """Return all complete checkpoints, most recently written first, without reading their tensors."""
-    return [entry for path in checkpoint_paths(home / "checkpoints") if (entry := _entry(path))]
-
-
-def unreadable_paths(home: Path) -> list[Path]:
-    """Return the checkpoints that `entries` omits because they are damaged or use an unsupported format."""
-    return [path for path in checkpoint_paths(home / "checkpoints") if not _entry(path) and path.exists()]
-
-
-def managed_entries(home: Path, run_id: str) -> list[CheckpointEntry]:
-    """Return the checkpoints that belong to the given run and are subject to the retention policy."""
-    return [entry for entry in entries(home) if entry.managed and entry.run_id == run_id]
-
-
-def newest(home: Path) -> CheckpointEntry | None:
-    """Return the checkpoint to resume from, or None if there are no checkpoints. No tensors are read."""
-    return min(entries(home), key=_is_copy, default=None)
-
-
-def clearly_better(home: Path, run_id: str, validation: Validation | None) -> CheckpointEntry | None:
-    """Return the best checkpoint if its loss is clearly lower than that of `validation`, on the same data."""
-    entry = retention.current_best(managed_entries(home, run_id))
-    best = entry.validation if entry else None
-    if best is None or validation is None or best.dataset != validation.dataset:
-        return None
-    return entry if validation.loss > with_margin(best.loss, TOLERANCE) else None
-
-
-def select(home: Path, name: str) -> CheckpointEntry:
-    """Look up a checkpoint by name.
-
-    Args:
-        home: The peer's home folder.
-        name: "latest", "best", "replaced", a round number, a folder in HOME/checkpoints, or the path of a checkpoint
-            folder. If several checkpoints match, the most recently written one is returned.
-
-    Raises:
-        ConfigError: If no checkpoint matches. The message lists the available checkpoints.
-    """
-    found = entries(home)
-    named = {
-        "latest": min(found, key=_is_copy, default=None),
-        "best": retention.current_best(found),
-        "replaced": next((entry for entry in found if entry.kind == "replaced"), None),
-        **{str(entry.round): entry for entry in reversed(found)},
-    }
-    if entry := named.get(name):
-        return entry
-    for path in (home / "checkpoints" / name, Path(os.path.expanduser(name))):
-        if os.path.exists(path / ABOUT):
-            return _describe_entry(path)
-    choices = ", ".join(key for key, entry in named.items() if entry)
-    advice = f"choose one of: {choices}" if choices else "no checkpoints have been saved yet"
-    raise ConfigError(f"there is no checkpoint '{name}' in home '{home}'; {advice}")
-
-
-def describe(path: Path) -> dict[str, Any]:
-    """Return the content of a checkpoint's state.json.
-
-    Raises:
-        DamagedCheckpoint: If the file cannot be read.
-        ConfigError: If the checkpoint was written by a newer version of peerloom.
-    """
-    try:
-        metadata = json.loads((path / ABOUT).read_bytes())
-    except OSError as error:
-        raise DamagedCheckpoint(path, f"{ABOUT}: {error.strerror}") from error
-    except ValueError as error:
-        raise DamagedCheckpoint(path, f"{ABOUT} is damaged") from error
-    if not isinstance(metadata, dict) or metadata.pop("check", None) != check(metadata):
-        raise DamagedCheckpoint(path, f"{ABOUT} is damaged")
-    if metadata["format"] > FORMAT:
-        raise ConfigError(
-            f"checkpoint '{path}' has format {metadata['format']}, but this version reads format {FORMAT}; "
-            "install a newer version of peerloom, or choose another folder with --home"
-        )
-    if metadata["format"] < FORMAT:
-        raise DamagedCheckpoint(path, f"format {metadata['format']} is no longer supported")
-    return metadata
-
-
-def check(metadata: dict[str, Any]) -> str:
-    """Compute the `check` field of state.json, which is the SHA-256 digest of all other fields."""
-    return hashlib.sha256(json.dumps(metadata, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
-
-
-def _save_number(path: Path) -> int:
-    return int(match[1]) if (match := _NAME.fullmatch(path.name)) else 0
-
-
-def _is_copy(entry: CheckpointEntry | None) -> bool:
-    return entry is not None and entry.kind != "regular"
-
-
-def _entry(path: Path) -> CheckpointEntry | None:
-    try:
-        return _describe_entry(path)
-    except ConfigError:
-        return None
-
-
-def _describe_entry(path: Path) -> CheckpointEntry:
-    metadata, optimizer_bytes = describe(path), 0
-    with suppress(DamagedCheckpoint, KeyError):  # the weights are usable without the optimizer file
-        optimizer_bytes = _verify(path / OPTIMIZER, metadata, checksum=False)
-    return CheckpointEntry(
-        path=path,
-        weights_bytes=_verify(path / WEIGHTS, metadata, checksum=False),
-        optimizer_bytes=optimizer_bytes,
-        validation=metadata["validation"] and Validation(**metadata["validation"]),
-        sha256=metadata["files"][WEIGHTS]["sha256"],
-        managed=os.path.exists(path.parent / MANAGED / path.name),
-        **{
-            key: metadata[key]
-            for key in ("run_id", "round", "step", "tokens", "generation", "kind", "measured", "time")
-        },
-    )
-
-
-def _verify(file: Path, metadata: dict[str, Any], checksum: bool = True) -> int:
-    """Verify a tensor file against the checkpoint's metadata and return the file size in bytes.
-
-    Raises:
-        DamagedCheckpoint: If the file cannot be read, or its size or checksum does not match.
-    """
-    expected = metadata["files"][file.name]
-    try:
-        size_bytes = file.stat().st_size
-        if size_bytes != expected["size_bytes"]:
-            raise DamagedCheckpoint(file.parent, f"{file.name} has {size_bytes} bytes, not {expected['size_bytes']}")
-        if checksum and _file_digest(file) != expected["sha256"]:
-            raise DamagedCheckpoint(file.parent, f"{file.name}: checksum mismatch")
-    except OSError as error:
-        raise DamagedCheckpoint(file.parent, f"{file.name}: {error.strerror}") from error
-    return size_bytes
-
-
-def _file_digest(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 # ---------------------------------------------------------------- reading
@@ -328,7 +156,7 @@ def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
     """
     while paths := checkpoint_paths(home / "checkpoints"):
         warnings, other_run = list[str](), None
-        for path in sorted(paths, key=lambda path: _is_copy(_entry(path))):
+        for path in sorted(paths, key=lambda path: is_copy(find_entry(path))):
             try:
                 if (owner := describe(path)["run_id"]) == run_id:
                     return replace(read(path, run_id, parts), warnings=tuple(warnings))
@@ -384,7 +212,7 @@ def read(path: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
 
 
 def _read_tensors(file: Path, metadata: dict[str, Any], parts: Collection[str], state: State) -> None:
-    _verify(file, metadata)
+    verify(file, metadata)
     for part, value in _map_parts(file, metadata, parts).items():
         setattr(state, part, value)
 
@@ -464,7 +292,7 @@ def write(
     run_id = contents.run_id
     if cancelled():
         raise Cancelled
-    number = 1 + max(map(_save_number, checkpoint_paths(folder)), default=0)
+    number = 1 + max(map(save_number, checkpoint_paths(folder)), default=0)
     name = f"round-{state.round:08d}-step-{state.step:08d}-save-{number:08d}"
     unfinished = folder / f"{NEW}{name}"
     try:
@@ -503,7 +331,7 @@ def ensure_free_space(home: Path, size_bytes: int, run_id: str) -> None:
     if free is None or free >= size_bytes:
         return
     found = managed_entries(home, run_id)
-    latest = min(found, key=_is_copy, default=None)
+    latest = min(found, key=is_copy, default=None)
     max_bytes = sum(entry.size_bytes for entry in found) + free - size_bytes
     # Drop the optimizer state of older checkpoints first, because the next regular save would delete it anyway.
     thinned = [entry if entry is latest else replace(entry, optimizer_bytes=0) for entry in found]
@@ -516,7 +344,7 @@ def ensure_free_space(home: Path, size_bytes: int, run_id: str) -> None:
 def _is_intact(path: Path) -> bool:
     try:
         metadata = describe(path)
-        return all(_verify(path / name, metadata) for name in metadata["files"])
+        return all(verify(path / name, metadata) for name in metadata["files"])
     except DamagedCheckpoint:
         return False
 

@@ -81,6 +81,7 @@ class Home:
         self.config = self.path / "config.toml"
         self.settings = self.path / "settings.json"
         self.manifest = self.path / RUN_FILE
+        self.definition = self.path / "definition.json"  # see `Run.load_definition`
         self.cache = self.path / "cache"
         self.lock_file = self.path / "lock"
         self.swarm = self.path / "swarm.json"
@@ -282,6 +283,11 @@ class Home:
 
     def in_use(self, holder: Holder | None) -> ConfigError:
         """Return the error to raise when another daemon has locked the home folder."""
+        if holder is not None and holder.pid == os.getppid():
+            return ConfigError(
+                f"home '{self.path}' is in use by the parent of this process. The workers of a data loader run the "
+                'script again, so put its code under `if __name__ == "__main__":`'
+            )
         daemon = f"the daemon with process id {holder.pid}" if holder is not None else "another daemon"
         return ConfigError(
             f"home '{self.path}' is in use by {daemon}; stop that daemon first (with Ctrl-C or kill), or "

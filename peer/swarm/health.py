@@ -6,7 +6,10 @@ import logging
 from dataclasses import replace
 from enum import StrEnum
 
+from cachetools import LRUCache
+
 from peer.core.liveness import is_fresh
+from peer.core.summary import check_partner
 from peer.membership.member_list import MemberList
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Activity, Alarm, ReachabilityChange
@@ -25,6 +28,8 @@ STALL_STEPS = 5
 
 LONG_JOB_S = 600.0
 """Replaces `STALL_S` for work of unknown duration: loading the model, the first step, validation and saving."""
+
+MAX_NAMED = 4096
 
 IDLE_ROUNDS = 3
 MIN_IDLE_S = 30.0
@@ -59,9 +64,14 @@ class HealthMonitor:
     A thread that does neither is reported as stalled.
 
     Durations are sums of the intervals passed to `check`, so the time during which a process is suspended is excluded.
+
+    Args:
+        names_members: Whether to log each member when it is first seen, as the organizer's peer does.
     """
 
-    def __init__(self, members: MemberList, events: EventLog) -> None:
+    def __init__(self, members: MemberList, events: EventLog, names_members: bool = False) -> None:
+        self._names_members = names_members
+        self._named = LRUCache[str, None](MAX_NAMED)
         self._members = members
         self._events = events
         self._progress: tuple[Phase, int, int] | None = None
@@ -86,7 +96,9 @@ class HealthMonitor:
         # An alarm that precedes the `start` event would be missing from the status.
         if phase.is_active and components is not None:
             self._check_exchanges(components, interval_s)
-            self._check_network()
+            self.check_network()
+            if self._names_members:
+                self._name_members()
 
     def _report_activity(self, phase: Phase, components: Components | None, interval_s: float) -> None:
         if phase is Phase.PAUSED:  # A `pause` event gives the reason.
@@ -100,6 +112,7 @@ class HealthMonitor:
                 downloaded=components.sync.fetcher.downloaded,
                 readers=len(set(components.state_server.readers)),
                 served_bytes=components.state_server.served_bytes,
+                is_one_model=phase is Phase.SERVING and components.ending.is_confirmed,
             )
         self._since_logged_s += interval_s
         if activity != self._logged or self._since_logged_s >= REPEAT_S:
@@ -134,9 +147,12 @@ class HealthMonitor:
             self._set_alarm("no-exchanges", "", "the no-exchanges alarm has been cleared")
         elif self._idle_s > max(MIN_IDLE_S, IDLE_ROUNDS * max(status.round_s, averager.interval_s)):
             detail = f"no exchange for {duration(self._idle_s)} with {counted(online, 'other peer')} online"
-            self._set_alarm("no-exchanges", self._alarms.get("no-exchanges") or f"{detail}: {averager.obstacle}")
+            is_apart = all(check_partner(components.replica.summary, each.summary) for each in self._members.live)
+            obstacle = (is_apart and components.sync.obstacle) or averager.obstacle
+            self._set_alarm("no-exchanges", self._alarms.get("no-exchanges") or f"{detail}: {obstacle}")
 
-    def _check_network(self) -> None:
+    def check_network(self) -> None:
+        """Log changes in how this peer reaches its bootstrap nodes, and in how other peers reach it."""
         network = self._members.network
         problem = " ".join(each.detail for each in network.bootstrap_failures if each.found_key)
         self._set_alarm("bootstrap", problem, "no bootstrap address answers with another identity anymore")
@@ -149,6 +165,12 @@ class HealthMonitor:
             logger.log(logging.WARNING if found.route == "none" else logging.INFO, found.detail)
             addresses = tuple(map(location_of, network.addresses))
             self._events.write(ReachabilityChange(found.route, found.detail, addresses))
+
+    def _name_members(self) -> None:
+        new = [each.peer_id for each in self._members.live if each.peer_id not in self._named]
+        self._named.update(dict.fromkeys(new))
+        if names := sorted(self._members.amendment.access.invited.get(each, f"peer {each[:8]}") for each in new):
+            logger.info("%s %s joined", ", ".join(names), "has" if len(names) == 1 else "have")
 
     def _set_alarm(self, what: str, problem: str, all_clear: str = "") -> None:
         if problem != self._alarms.get(what, ""):

@@ -43,14 +43,15 @@ from peer.membership.shards import choose_shard, resolve_conflict
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Alarm, Amended, Pause, Resume, Round, Start, Stop, TaskInfo
 from peer.net.addresses import location_of
-from peer.net.base import Network
+from peer.net.base import Network, describe_isolation
 from peer.net.join_link import JoinLink
+from peer.net.link_scope import describe_scope, shareable
 from peer.optim.outer import reset_to_anchor
 from peer.replica.replica import RoundStats
 from peer.replica.validator import Validator
 from peer.run import Run
 from peer.statesync.run_config import MAX_POLL_S, QUIET_ATTEMPTS
-from peer.storage import checkpoint
+from peer.storage import checkpoint, checkpoint_list
 from peer.storage.home import Home
 from peer.swarm.availability import Availability
 from peer.swarm.components import Components
@@ -106,7 +107,7 @@ class Node:
         self.end: Stop | None = None
         self._availability = Availability(config, home)
         self._gate = Gate(self._check_available, self._report_pause)
-        self._health = HealthMonitor(self.members, events)
+        self._health = HealthMonitor(self.members, events, names_members=is_organizer(home, run))
         self._requests = RequestServer(run, self.members, events, self._check_active)
         self._changed = Notifier()  # The member list or the replica's status has changed.
         self._amendment = Amendment()
@@ -179,7 +180,7 @@ class Node:
         if self.members.is_auxiliary(self.members.peer_id) and not replica.is_auxiliary:
             raise ConfigError("this link appoints an auxiliary peer, which does not train; run: peer auxiliary LINK")
         with activity("joining the swarm"):
-            if checkpoint.newest(self.home.path) is None:
+            if checkpoint_list.newest(self.home.path) is None:
                 await self._reach_bootstrap()
             is_resumed = await self._parts.loader.resume(self.config.checkpoint)
             await self._parts.ending.restore()
@@ -307,8 +308,7 @@ class Node:
     async def _reach_bootstrap(self) -> None:
         network = self.members.network
         if network.is_isolated:
-            for failure in network.bootstrap_failures:
-                logger.warning(failure.detail)
+            logger.warning(describe_isolation(network))
             logger.info("No bootstrap node is reachable; retrying for %.0f s", BOOTSTRAP_TIMEOUT_S)
             await self._changed.wait_for(lambda: not network.is_isolated, BOOTSTRAP_TIMEOUT_S)
 
@@ -438,7 +438,8 @@ class Node:
     def link(self) -> JoinLink:
         """The join link with the addresses of this peer and its bootstrap node, and with the secret if it is shared."""
         auxiliaries = self._access.auxiliary_addresses[:1]
-        link = self.run.link().via([*auxiliaries, *self.config.bootstrap[:1], *self.members.network.bootstraps[:1]])
+        own = shareable(self.members.network.bootstraps)
+        link = self.run.link().via([*auxiliaries, *self.config.bootstrap[:1], *own])
         return link if self._may_share_link else replace(link, secret="")
 
     async def open(self) -> None:
@@ -617,6 +618,10 @@ class Node:
             replica.queue.send("amendment", partial(replica.amend, amendment))
             self._parts.averager.abandon_refused()
             self.members.network.add_bootstraps(amendment.access.auxiliary_addresses)
+            if self._start is None and amendment == Amendment(
+                amendment.version, amendment.access, start_s=amendment.start_s
+            ):
+                return  # Every new run has such an amendment.
             rounds = self.run.expected_rounds(amendment, replica.status.round, replica.status.tokens)
             detail = amendment.describe(self.run.rounds, self.run.tokens)
             self.events.write(Amended(amendment.version, rounds, detail, self._shared_link))
@@ -694,6 +699,7 @@ class Node:
         self._changed.notify()
 
     def _report_pause(self, why: Refusal | None) -> None:
+        self.members.network.set_paused(why is not None)
         if why is not None:
             self._enter(Phase.PAUSED)
             self.events.write(Pause(self._round, why.reason, why.detail))
@@ -701,16 +707,9 @@ class Node:
             self._enter(Phase.SYNCING)
 
     def _announce_start(self, how: str) -> None:
-        """Log the `start` event, and the join command unless other peers can use the link that this peer has used."""
+        """Log the `start` event, and then how other peers can reach this one."""
         network = self.members.network
         config = self.config
-        if self._access.is_invitation_only and is_organizer(self.home, self.run):
-            logger.info("this run is invitation-only; get a link with: peer run invite NAME%s", self.home.option)
-        elif self._may_share_link and (config.link is None or network.is_isolated):
-            why = "Peers" if config.bootstrap else "No bootstrap node was given; peers"
-            if network.is_isolated:
-                why = "No bootstrap node is reachable (still retrying), so this peer starts its own swarm; peers"
-            logger.info("%s elsewhere can join with:\n  %s", why, self.info.join_command.format(self.link))
         if how == "fresh-alone" and config.bootstrap and not is_organizer(self.home, self.run):
             logger.warning(
                 "no other peers are online for this run, so training starts at round 0. If the run has already been "
@@ -741,6 +740,21 @@ class Node:
             is_auxiliary=replica.is_auxiliary,
         )
         self.events.write(self._start)
+        self._health.check_network()
+        self._announce_link()
+
+    def _announce_link(self) -> None:
+        """Log the join command, unless other peers can use the link that this peer has used."""
+        is_isolated = self.members.network.is_isolated
+        link = self.link
+        if self._access.is_invitation_only and is_organizer(self.home, self.run):
+            logger.info("this run is invitation-only; get a link with: peer run invite NAME%s", self.home.option)
+        elif self._may_share_link and (self.config.link is None or is_isolated):
+            if is_isolated:
+                logger.info("No bootstrap node is reachable (still retrying), so this peer starts its own swarm")
+            if self.members.network.bootstraps:
+                logger.info("the join link %s", describe_scope(link.bootstraps))
+            logger.info("other peers can join with:\n  %s", self.info.join_command.format(link))
 
     def _describe_end(self, is_finished: bool) -> Stop:
         verdict = self.verdict

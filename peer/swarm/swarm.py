@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -56,7 +57,7 @@ class Swarm:
     Pass the swarm to one `Optimizer`, which opens it, and call `Optimizer.finish` after the training loop.
     Alternatively, use the swarm as a context manager. If the block trains and exits without an exception or a call to
     `stop`, it ends like `Optimizer.finish`. A checkpoint is always saved, even after an exception or Ctrl-C. On
-    SIGTERM, the peer saves and leaves before the signal takes its usual effect.
+    SIGTERM, and when its terminal is closed, the peer saves and leaves before the signal takes effect.
 
     Networking runs in a background thread, which also works in notebooks. An ``async with`` statement runs it on the
     current event loop instead. The optimizer must then be created, used and finished in another thread.
@@ -219,9 +220,10 @@ class Swarm:
         return self.open()
 
     def handle_sigterm(self) -> None:
-        """Save and leave on SIGTERM even if a framework has installed its own handler since the swarm was opened."""
+        """Save and leave on SIGTERM and SIGHUP, even if a framework has since installed its own handlers."""
         if self._background is not None:
-            self._background.enter_context(delay_termination(self._terminate))
+            for number in (signal.SIGTERM, signal.SIGHUP):
+                self._background.enter_context(delay_termination(partial(self._terminate, number), number))
 
     def finish(self) -> bool:
         """See `Optimizer.finish`."""
@@ -285,10 +287,10 @@ class Swarm:
             self._background = stack.pop_all()
         self.handle_sigterm()
 
-    def _terminate(self, pass_on: Callable[[], None]) -> None:
+    def _terminate(self, number: signal.Signals, pass_on: Callable[[], None]) -> None:
         with self._closing:  # The script must not get past `finish` with an unfinished model.
             try:
-                logger.info("received SIGTERM; saving and leaving the swarm")
+                logger.info("received %s; saving and leaving the swarm", number.name)
                 self.stop()
                 self.close()
             finally:

@@ -12,7 +12,7 @@ from enum import StrEnum
 from statistics import median_low
 
 from peer.core.fingerprint import MAX_DISTANCE, MAX_FROZEN_DISTANCE, Projection
-from peer.core.summary import StateSummary
+from peer.core.summary import NON_IID_ADVICE, StateSummary
 from peer.membership.quorum import Presence, Quorum
 from peer.units import counted
 
@@ -97,6 +97,11 @@ def _explain(own: StateSummary, others: Mapping[str, StateSummary], origin: Proj
         return (
             f"the frozen parameters or buffers of {_name(frozen)} differ from this peer's. Load the same values on "
             "all peers, or make these tensors trainable"
+        )
+    if unrelated := [name for name in final if others[name].init_hash != own.init_hash]:
+        return (
+            f"{_name(unrelated)} started from other weights, and neither side has found the other's model as good as "
+            f"its own. {NON_IID_ADVICE}"
         )
     if final:
         apart = median_low(own.fingerprint.distance(each, origin) for each in final.values())

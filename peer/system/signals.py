@@ -154,18 +154,19 @@ def defer_interrupt() -> Iterator[None]:
 
 
 @contextmanager
-def delay_termination(leave: Callable[[Callable[[], None]], object]) -> Iterator[None]:
-    """Context manager that lets a peer leave before SIGTERM takes its usual effect, such as ending the process.
+def delay_termination(leave: Callable[[Callable[[], None]], object], number: int = signal.SIGTERM) -> Iterator[None]:
+    """Context manager that lets a peer leave before a signal takes its usual effect, such as ending the process.
 
-    It does nothing outside the main thread, or if the program ignores SIGTERM.
+    It does nothing outside the main thread, or if the program ignores the signal.
 
     Args:
-        leave: Function that is called in a new thread when SIGTERM arrives, because the main thread may be in the
+        leave: Function that is called in a new thread when the signal arrives, because the main thread may be in the
             middle of a long step. It must call its argument once the signal may take effect.
+        number: The signal.
     """
     from peer.system import runtime
 
-    previous = signal.getsignal(signal.SIGTERM)
+    previous = signal.getsignal(number)
     if runtime.current().thread_id() != threading.main_thread().ident or previous in (None, signal.SIG_IGN):
         yield
         return
@@ -176,28 +177,28 @@ def delay_termination(leave: Callable[[Callable[[], None]], object]) -> Iterator
     def pass_on() -> None:
         is_over.set()
         # A handler that has replaced this one and then called it, as Lightning's does, has seen the signal already.
-        if signal.getsignal(signal.SIGTERM) is handle:
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+        if signal.getsignal(number) is handle:
+            signal.pthread_kill(threading.main_thread().ident or 0, number)
 
-    def handle(number: int, frame: FrameType | None) -> None:
+    def handle(_: int, frame: FrameType | None) -> None:
         if not is_over.is_set() and os.getpid() == pid:
             if not is_received.is_set():
                 is_received.set()
                 threading.Thread(target=leave, args=(pass_on,), name="closing").start()
         elif callable(previous):
             previous(number, frame)
-        elif signal.getsignal(signal.SIGTERM) is handle:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            signal.raise_signal(signal.SIGTERM)
+        elif signal.getsignal(number) is handle:
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
 
-    signal.signal(signal.SIGTERM, handle)
+    signal.signal(number, handle)
     try:
         yield
     finally:
         is_over.set()
         is_main = threading.current_thread() is threading.main_thread()
-        if is_main and signal.getsignal(signal.SIGTERM) is handle and not is_received.is_set():
-            signal.signal(signal.SIGTERM, previous)
+        if is_main and signal.getsignal(number) is handle and not is_received.is_set():
+            signal.signal(number, previous)
 
 
 def has_worker_threads() -> bool:

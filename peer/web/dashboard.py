@@ -15,6 +15,7 @@ from peer.monitoring.status import AVERAGING_STATES, OFFLINE_STATES, TRAINING_ST
 from peer.monitoring.upload import limiting_option
 from peer.monitoring.wording import describe_reason, describe_reasons
 from peer.net.dht_keys import KEYS_PER_READ, number_of_keys
+from peer.net.link_scope import shareable
 from peer.storage.home import Home
 from peer.units import counted, describe_epoch, duration, exact_size, percent, rate, size, throughput
 
@@ -142,7 +143,7 @@ def network_lines(status: Status) -> list[tuple[str, str]]:
         rows.append(("network", ", ".join([*measured, f"last exchange {_local_time(status.last_exchange)}"])))
     if status.running:
         rows += [("address", printable(address, None)) for address in status.addresses]
-        rows += [("bootstrap", address) for address in status.bootstraps]
+        rows += [("bootstrap", address) for address in shareable(status.bootstraps)]
     return rows
 
 
@@ -160,13 +161,15 @@ def _training_lines(status: Status) -> Iterator[tuple[str, str]]:
         share = f"; this peer did {percent(status.work_share)} of the last round's work" if status.work_share else ""
         yield "swarm", other_peers(status.peers) + share
     if status.forecast:
-        yield "forecast", str(status.forecast)
+        yield "forecast", f"{status.forecast}{status.forecast.advice}"
     if status.bad_rows:
         yield "data", f"{counted(status.bad_rows, 'bad row')} skipped"
     yield "exchanges", _exchanges(status)
     yield "traffic", ", ".join(f"{label} {text}" for label, text in traffic(status).items())
     if status.state not in OFFLINE_STATES:
         yield "reachable", status.reachability
+    elif status.state in TRAINING_STATES:
+        yield "reachable", "not checked, because no node with a public address is known"
     yield "upload", _upload(status)
     yield "upload limit", _upload_limit(status)
     yield "divergence", "not known yet" if status.divergence is None else percent(status.divergence)

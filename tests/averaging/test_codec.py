@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from peer.averaging.codec import CODECS
+from peer.averaging.codec import CODECS, ONE_BIT_CODECS
 from peer.averaging.delta import SlicedModel
 from peer.averaging.protocol import ExchangeState
 from peer.core.state import Tensors
@@ -44,12 +44,12 @@ DIFFERENCES: dict[str, Callable[[int], Tensor]] = {
 }
 
 
-def remaining(difference: Tensor, seed: int) -> float:
+def remaining(difference: Tensor, seed: int, one_bit: bool = False) -> float:
     """Return the fraction of the squared distance that is left after one exchange."""
     b = {"w": normal(*difference.shape, seed=seed + 5000)}
     a = {"w": b["w"] + difference}
     before = squared_distance(a, b)
-    Pair(a, b, seed=seed).run().apply()
+    Pair(a, b, seed=seed, is_swapped=one_bit, one_bit=one_bit).run().apply()
     return squared_distance(a, b) / before
 
 
@@ -58,6 +58,15 @@ def test_an_exchange_removes_most_of_any_difference(kind: str) -> None:
     fractions = [remaining(DIFFERENCES[kind](seed), seed) for seed in range(20)]
     assert max(fractions) < 1.01
     assert fmean(fractions) == pytest.approx(1 - MODULO.captured, abs=0.1)
+
+
+@pytest.mark.parametrize("kind", DIFFERENCES)
+def test_a_one_bit_reply_removes_nearly_as_much_as_signs_can(kind: str) -> None:
+    """The signs of a normal difference hold 2 / π of its square. A rotated outlier is flatter, and loses less."""
+    removed = 1 - fmean(remaining(DIFFERENCES[kind](seed), seed, one_bit=True) for seed in range(20))
+    assert removed > 0.8 * 2 / math.pi
+    if kind == "normal":
+        assert removed == pytest.approx(ONE_BIT_CODECS["modulo"].captured, abs=0.03)
 
 
 @pytest.mark.parametrize("shape", [(), (1,), (2,), (3,), (5, 1), (16,), (17,), (40,)], ids=str)

@@ -22,7 +22,7 @@ from peer.daemon.run_data import pin_corpus
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, tokenizer
-from peer.storage import checkpoint
+from peer.storage import checkpoint, checkpoint_list
 from peer.storage.home import Home
 from tests.support.messages import collect_messages
 
@@ -99,9 +99,9 @@ def test_best_checkpoint_is_suggested_and_exported(
 def test_corrupted_checkpoint_is_skipped_with_a_warning(home: Home, tmp_path: Path) -> None:
     save(home, round=1)
     save(home, round=2)
-    entry = checkpoint.newest(home.path)
+    entry = checkpoint_list.newest(home.path)
     assert entry is not None
-    os.truncate(entry.path / checkpoint.WEIGHTS, 1000)
+    os.truncate(entry.path / checkpoint_list.WEIGHTS, 1000)
     messages = collect_messages()
     assert "at round 1, a checkpoint" in export(tmp_path / "out", "--home", home.path).stdout
     assert any(f"'{entry.path}' cannot be read" in message for message in messages)

@@ -8,20 +8,26 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
+import click
 import pytest
 import torch
 from click.testing import CliRunner
 
+from peer.cli.help import link_argument
 from peer.cli.run import command
+from peer.core.amendment import Amendment
+from peer.core.member import Member
 from peer.core.state import State
 from peer.errors import ConfigError
 from peer.identity import Identity
+from peer.lm.definition import Definition
 from peer.lm.manifest import Manifest
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.organizer import resolve_peer_id
 from peer.net.join_link import JoinLink
-from peer.storage import checkpoint
+from peer.storage import checkpoint, checkpoint_list
 from peer.storage.home import Home
 from peer.system import files
 from tests.support.process_swarm import DEADLINE_S
@@ -277,7 +283,7 @@ def test_a_rollback_keeps_its_checkpoint_and_later_changes_start_from_its_round(
     assert first.decay and not second.decay and second.lr == 0.5
     assert first.rollback and second.rollback and first.rollback.generation < second.rollback.generation
     shutil.rmtree(early)
-    kept = checkpoint.select(Path("home"), str(Home("home").rollback))
+    kept = checkpoint_list.select(Path("home"), str(Home("home").rollback))
     assert (second.rollback.round, second.rollback.sha256) == (3, kept.sha256)
     run("amend", "--finish-in", "2", "--run", "a.toml")
     assert (stored().current.last_round(10), stored().current.rollback) == (5, second.rollback)
@@ -286,12 +292,12 @@ def test_a_rollback_keeps_its_checkpoint_and_later_changes_start_from_its_round(
 def test_refused_rollback_keeps_the_previous_rollback() -> None:
     run("new", "a.toml", "--model", "gpt-nano")
     run("rollback", str(save_checkpoint(2)), "--run", "a.toml")
-    before, damaged = stored().current, save_checkpoint(3) / checkpoint.WEIGHTS
+    before, damaged = stored().current, save_checkpoint(3) / checkpoint_list.WEIGHTS
     damaged.write_bytes(damaged.read_bytes()[:-1] + b"x")
     for path in (damaged.parent, save_checkpoint(4, "other", "f" * 32), save_checkpoint(11, "late")):
         with pytest.raises(ConfigError, match=r"checksum|belongs to run|ends at round 10"):
             run("rollback", str(path), "--run", "a.toml")
-    assert stored().current == before and checkpoint.describe(Home("home").rollback)["round"] == 2
+    assert stored().current == before and checkpoint_list.describe(Home("home").rollback)["round"] == 2
 
 
 def test_a_token_budget_is_raised_or_replaced_by_rounds() -> None:
@@ -300,3 +306,50 @@ def test_a_token_budget_is_raised_or_replaced_by_rounds() -> None:
     assert stored().current.budget(10**6) == 3 * 10**6
     run("amend", "--run", "a.toml", "--rounds", "30")
     assert (stored().current.budget(10**6), stored().current.rounds) == (None, 30)
+
+
+def test_commands_that_need_no_model_load_neither_torch_nor_the_network() -> None:
+    run("new", "a.toml", "--tokens", "1B", "--data", "moby-dick")
+    Manifest.load(Path("a.toml")).store(Home("home"))
+    commands = [["run", "amend", "--lr", "0.001"], ["run", "block", BEN], ["run", "show"], ["checkpoints"], ["id"]]
+    code = f"""
+import sys
+from peer.cli.main import group
+for words in {commands}:
+    group.main([*words, "--home", "home"], standalone_mode=False)
+try:
+    group.main(["run", "forecast", "2xvoodoo@1Mbit"], standalone_mode=False)
+except Exception as error:
+    print(error)
+print(sorted({{"torch", "transformers", "grpc"}} & set(sys.modules)))
+"""
+    done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, timeout=DEADLINE_S)
+    assert done.stdout.endswith("[]\n") and "unknown GPU" in done.stdout, done.stdout + done.stderr
+    assert stored().current.lr == 0.001 and allowed() == [True, False, True]
+
+
+def test_the_stored_definition_has_the_id_and_the_schedule_of_the_manifest() -> None:
+    run("new", "a.toml", "--tokens", "1B", "--data", "moby-dick")
+    (manifest := Manifest.load(Path("a.toml"))).store(Home("home"))
+    definition = Definition.load_definition(Home("home"))
+    assert definition is not None and definition.link() == manifest.link()
+    for tokens in (10**4, 10**6, 10**8, 9 * 10**8):
+        assert definition.lr_factor(Amendment(), 1, tokens) == manifest.lr_factor(Amendment(), 1, tokens)
+
+
+def test_the_organizer_is_not_counted_as_invited_and_is_told_where_links_work() -> None:
+    run("new", "a.toml", "--data", "moby-dick", "--invitation-only")
+    assert "invited" not in stored().current.describe(10)
+    with patch("peer.cli.run._connect", lambda *_: False), patch("peer.cli.run._ask_own_peer") as own_peer:
+        own_peer.return_value = [Member("run", BEN, (), 0, 0, 0.0)]
+        output = run("invite", "Ada", "Bo", "--run", "a.toml", "--bootstrap", NODE.replace("203.0.113", "192.168.1"))
+    assert "2 invited" in output and "works only on the network of 192.168.1.5" in output
+
+
+def test_a_link_can_be_piped_in() -> None:
+    @click.command()
+    @link_argument  # type: ignore[untyped-decorator]
+    def show_link(link: str) -> None:
+        click.echo(JoinLink.parse(link).run_id)
+
+    assert CliRunner().invoke(show_link, ["-"], input=f"{JoinLink('ab' * 16)}\n").output == "ab" * 16 + "\n"

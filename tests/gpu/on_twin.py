@@ -33,7 +33,7 @@ from peer.lm.trainer import Trainer
 from peer.optim.outer import outer_step
 from peer.replica.weights_view import WeightsView
 from peer.run import ExchangeConfig
-from peer.storage import checkpoint
+from peer.storage import checkpoint, checkpoint_list
 from peer.storage.home import Home
 from tests.support.local_training import LocalPeer, assert_equal, sequences, tiny
 from tests.support.memory_swarm import MemorySwarm, real_time_run
@@ -71,7 +71,7 @@ def trainer(
 
 
 def saved_state(swarm: MemorySwarm, peer: str, name: str) -> State:
-    return checkpoint.read(checkpoint.select(swarm.folder / peer, name).path, swarm.run.run_id).state
+    return checkpoint.read(checkpoint_list.select(swarm.folder / peer, name).path, swarm.run.run_id).state
 
 
 def test_device_refuses_what_cuda_refuses_and_detects_races(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

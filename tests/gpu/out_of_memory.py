@@ -27,7 +27,8 @@ from peer.core.state import SCALARS, State, Tensors
 from peer.errors import OutOfMemory, ProtocolError
 from peer.monitoring.event_log import EventLog
 from peer.optim.inner import InnerConfig
-from peer.optim.outer import OuterConfig, outer_step
+from peer.optim.outer import outer_step
+from peer.optim.outer_rule import OuterConfig
 from peer.replica.checkpointer import Checkpointer
 from peer.replica.replica import Replica
 from peer.replica.validator import Validator
@@ -35,7 +36,7 @@ from peer.replica.weights_view import WeightsView
 from peer.run import Run
 from peer.statesync.replacement import Group
 from peer.statesync.replacer import StateReplacer
-from peer.storage import checkpoint
+from peer.storage import checkpoint, checkpoint_list
 from tests.support.memory_swarm import MemorySwarm, real_time_run, saved_state
 from tests.support.second_device import twin
 from tests.support.second_device.twin import CARD
@@ -329,7 +330,7 @@ def test_checkpoints_are_saved_without_any_free_memory_on_the_device(tmp_path: P
         checkpoints.save_in_background(peer.replica.capture())
         assert checkpoints.save(peer.replica.capture())
     checkpoints.close()
-    saved = [checkpoint.read(entry.path, RUN.run_id).state for entry in checkpoint.entries(tmp_path)]
+    saved = [checkpoint.read(entry.path, RUN.run_id).state for entry in checkpoint_list.entries(tmp_path)]
     assert list(map(fingerprint, saved)) == 2 * [fingerprint(peer.replica.capture())]
     peer.step()
 

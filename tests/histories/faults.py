@@ -12,7 +12,7 @@ from peer.core.amendment import Amendment
 from peer.errors import ConfigError
 from peer.membership import organizer
 from peer.membership.amendment_store import AmendmentStore
-from peer.storage import checkpoint
+from peer.storage import checkpoint_list
 from peer.storage.home import Home
 
 if TYPE_CHECKING:
@@ -238,7 +238,7 @@ class Amend(Fault):
 
     def _revise(self, world: World, home: Home, draft: Amendment) -> Amendment:
         run = world.run
-        saved = checkpoint.newest(home.path)
+        saved = checkpoint_list.newest(home.path)
         present = saved.round if saved else 0
         match self.change:
             case "extend":
@@ -248,9 +248,9 @@ class Amend(Fault):
             case "lr":
                 return replace(draft, lr=0.02 * self.amount)
             case "rollback":
-                rounds = [entry.round for entry in checkpoint.entries(home.path)]
+                rounds = [entry.round for entry in checkpoint_list.entries(home.path)]
                 nearest = min(rounds, key=lambda each: abs(present - self.amount - each), default=0)
-                entry = checkpoint.select(home.path, str(nearest))
+                entry = checkpoint_list.select(home.path, str(nearest))
                 amendment = organizer.with_rollback(draft, run, entry.round, entry.sha256, organizer.own_peer_id(home))
                 organizer.pin_checkpoint(home, run, entry.path)
                 return amendment

@@ -19,7 +19,7 @@ from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import Download
 from peer.statesync.state_file import StateFile
-from peer.storage import checkpoint
+from peer.storage import checkpoint, checkpoint_list
 from peer.swarm.swarm import EXIT_TIMEOUT_S
 from peer.system import runtime
 from tests.support.messages import collect_messages
@@ -337,7 +337,7 @@ def test_a_flat_script_saves_its_progress_when_it_exits(tmp_path: Path, ending: 
     root = Path(__file__).parents[2]
     done = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=180, check=False)
     assert (done.returncode, done.stderr.count("Traceback")) == (status, status == 1), done.stderr
-    assert checkpoint.select(tmp_path, "latest").step == 3
+    assert checkpoint_list.select(tmp_path, "latest").step == 3
 
 
 def test_a_failed_constructor_releases_the_home(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from nbclient import NotebookClient
 from safetensors.torch import load_file
 
 from peer.integrations.notebook import NotebookPeer
-from peer.storage import checkpoint
+from peer.storage import checkpoint_list
 from tests.support.memory_swarm import CORPUS
 from tests.support.process_swarm import DEADLINE_S, Processes
 from tests.support.tiny_llama import save_tiny_llama
@@ -116,4 +116,4 @@ def test_an_interrupted_cell_resumes_when_it_is_run_again(tmp_path: Path) -> Non
     assert [each.ename for each in outputs if each.output_type == "error"] == ["KeyboardInterrupt"] * 2
     printed = "".join(each.text for each in outputs if each.get("name") == "stdout").splitlines()
     assert printed == [*(f"resumed at step {step}" for step in (0, 3, 7)), "one model: True"]
-    assert checkpoint.select(tmp_path / "home", "latest").round == 5
+    assert checkpoint_list.select(tmp_path / "home", "latest").round == 5

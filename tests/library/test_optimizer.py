@@ -19,7 +19,7 @@ import peer
 from peer.monitoring.status import read_status
 from peer.replica.weights_view import WeightsView
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
-from peer.storage import checkpoint
+from peer.storage import checkpoint_list
 from peer.storage.home import Home
 from peer.swarm.health import Phase
 from tests.support.markdown import rows
@@ -148,7 +148,7 @@ def test_a_peer_that_leaves_at_the_end_of_a_round_changes_nothing_after_saving(t
         swarm.stop()
         wait_until(lambda: swarm.node.phase is Phase.LEAVING)  # saving awaits the round's last step
         train(model, opt, range(2, 3))
-    saved = checkpoint.select(tmp_path, "latest")
+    saved = checkpoint_list.select(tmp_path, "latest")
     assert (saved.step, saved.round) == (3, opt.progress.round)
 
 
@@ -262,7 +262,7 @@ def test_ctrl_c_during_shutdown_does_not_skip_the_checkpoint(tmp_path: Path) -> 
         swarm.register_pause_hook(lambda: signal.raise_signal(signal.SIGINT))
         train(model := small_cnn(), peer.Optimizer(swarm, model, optim.AdamW(model.parameters())), range(2))
     signal.signal(signal.SIGINT, previous)
-    assert checkpoint.select(tmp_path, "latest").step == 2
+    assert checkpoint_list.select(tmp_path, "latest").step == 2
 
 
 @pytest.mark.parametrize("is_converted_later", [False, True])

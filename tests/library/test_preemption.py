@@ -11,7 +11,7 @@ import pytest
 
 import peer
 from peer.identity import Identity
-from peer.storage import checkpoint
+from peer.storage import checkpoint_list
 from tests.support.process_swarm import Processes
 
 pytestmark = pytest.mark.slow
@@ -68,7 +68,15 @@ def test_a_script_saves_its_last_step_and_ends(processes: Processes, script: str
     assert process.wait(600) in statuses, processes.log("ann")
     (stop,) = processes.events("ann", "stop")
     assert (stop["reason"], stop["verdict"]) == ("signal", "unfinished")
-    assert checkpoint.select(home, "latest").round == processes.events("ann", "round")[-1]["round"]
+    assert checkpoint_list.select(home, "latest").round == processes.events("ann", "round")[-1]["round"]
+
+
+def test_a_script_saves_when_its_terminal_is_closed(processes: Processes) -> None:
+    processes.command = [sys.executable, "-P", "-c", f"{SWARM}STEPS = 5{LOOP}"]
+    processes.start("ann", home := processes.folder / "ann")
+    processes.until(lambda: len(processes.events("ann", "round")) >= 2)
+    processes.stop("ann", signal.SIGHUP, -signal.SIGHUP)
+    assert processes.events("ann", "stop") and checkpoint_list.select(home, "latest").round == 2
 
 
 @pytest.mark.realtime

@@ -22,7 +22,7 @@ from peer.lm.evaluation import Evaluation, evaluate, heldout_text
 from peer.lm.manifest import Manifest
 from peer.lm.model_folder import write_hf_folder
 from peer.lm.models import causal_lm, tokenizer
-from peer.storage import checkpoint
+from peer.storage import checkpoint, checkpoint_list
 from peer.storage.home import Home
 
 NANO = Manifest.preset("gpt-nano")
@@ -164,7 +164,7 @@ def test_a_folder_without_a_model_is_an_error(home: Home, tmp_path: Path) -> Non
         run(home.path, "--device", "tpu")
     with pytest.raises(ConfigError, match="no checkpoint 'best'"):
         run(home.path, "--checkpoint", "best")
-    for path in checkpoint.checkpoint_paths(home.checkpoints):
+    for path in checkpoint_list.checkpoint_paths(home.checkpoints):
         (path / "state.json").unlink()
     with pytest.raises(ConfigError, match="can be read"):
         run(home.path)

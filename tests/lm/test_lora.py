@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import shlex
 import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import peft
 import pytest
@@ -18,6 +20,7 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 from peer.cli.main import group
 from peer.core.state import hash_model, state_of
 from peer.daemon.config import Config
+from peer.daemon.setup import set_up_training
 from peer.daemon.startup import requested_run
 from peer.errors import ConfigError, Unreachable
 from peer.lm.data.sampler import Cursor
@@ -32,6 +35,7 @@ from peer.lm.models import causal_lm
 from peer.lm.models.tokenizer import load_tokenizer
 from peer.lm.trainer import Trainer
 from peer.monitoring.event_log import KEPT_FILES, LIMIT_BYTES
+from peer.monitoring.events import TaskInfo
 from peer.optim.inner import ScheduleConfig
 from peer.run import RESTRICTED
 from peer.simulation.memory_network import MemoryNetwork
@@ -39,6 +43,7 @@ from peer.statesync import run_config
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.storage.retention import CheckpointInfo, keeps_optimizer, plan_retention
+from tests.support.join_command import start
 from tests.support.local_training import LocalPeer, assert_equal, sequences, tiny
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
 from tests.support.process_swarm import Processes, run_peer
@@ -122,6 +127,28 @@ def test_exported_adapters_and_merged_models_have_the_trained_logits(kind: str, 
     for model in models:
         assert_equal(model(tokens).logits, peer.trainer.model(tokens).logits, atol=1e-5)
     assert Manifest.from_weights(Path("merged")).lora is None
+
+
+def test_an_exported_adapter_is_trained_further_from_its_own_weights() -> None:
+    run, home = lora_run(tiny()), Home("home")
+    peer = local_peer(run).train(3)
+    home.create()
+    run.store(home)
+    checkpoint.save(home.path, peer.leave(), run.run_id)
+    invoke("export adapter --home home")
+    config, further = start("next", f"--init adapter --data {CORPUS} --device cpu")
+    trainer, *_ = set_up_training(config, further, Home("next"), TaskInfo())
+    assert further.run_id != run.run_id and further.lora == run.lora
+    assert further.init_hash == hash_model(state_of(trainer.model, with_frozen=False))  # Joiners download it.
+    tokens = torch.arange(12)[None]
+    assert_equal(trainer.model(tokens).logits, peer.trainer.model(tokens).logits)
+
+
+def test_the_base_model_is_copied_to_a_drive_without_links(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = lora_run(tiny())
+    monkeypatch.setattr(Path, "symlink_to", Mock(side_effect=OSError(errno.EOPNOTSUPP, "Operation not supported")))
+    run.lora.find_base(run.base_cache, BASE)
+    assert run.lora.find_base(run.base_cache) == run.base_cache
 
 
 def test_the_memory_of_a_4_bit_base_is_computed_from_its_shapes(monkeypatch: pytest.MonkeyPatch) -> None:

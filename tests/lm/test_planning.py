@@ -81,3 +81,18 @@ def test_an_invalid_description_says_what_to_write(group: str, advice: str) -> N
 def test_the_command_forecasts_twenty_mixed_gpus_by_default() -> None:
     output = CliRunner().invoke(command, ["forecast", "--duration", "2d"], catch_exceptions=False).output
     assert "20 peers" in output and "an estimate from small models" in output
+    assert "an example" in output
+
+
+def test_a_tiny_model_is_not_promised_an_impossible_speed() -> None:
+    run = Manifest.preset("gpt-nano")
+    plan = plan_run(run, ["h100@1Gbit"])
+    assert plan.tokens / run.tokens_per_step / plan.seconds < 100  # steps per second
+
+
+def test_an_auxiliary_peer_helps_thin_uplinks_but_not_a_swarm_that_has_fiber() -> None:
+    run = Manifest.preset("gpt-720m").with_length(None, None, 86_400.0)
+    thin, fiber = (plan_run(run, ["28xrtx3090@10Mbit", f"4xrtx3090@{each}"]) for each in ("10Mbit", "1Gbit"))
+    assert thin.auxiliary.speedup > 1.2 * thin.forecast.speedup and "of traffic per day" in thin.advice[-1]
+    assert 0.5 * 32 * 5e6 < thin.auxiliary.received_bits_per_s < 32 * 5e6
+    assert "almost nothing" in fiber.advice[-1]

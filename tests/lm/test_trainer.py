@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -20,7 +21,7 @@ from peer.lm.trainer import Trainer, ValidationSet
 from peer.monitoring.events import TaskInfo
 from peer.optim import INNER_OPTIMIZERS
 from peer.optim.inner import lr_factor
-from peer.optim.outer import OuterConfig
+from peer.optim.outer_rule import OuterConfig
 from tests.support.local_training import (
     LocalPeer,
     assert_equal,
@@ -130,6 +131,9 @@ def test_a_step_that_waits_for_data_runs_queued_jobs_and_ends_when_the_peer_leav
     class OneBatch:
         bad_rows, is_closed = 3, False
 
+        def start(self, shard: int, epoch: int) -> Cursor:
+            return Cursor(shard)
+
         def read(self, cursor: Cursor, count: int, is_cancelled: Callable[[], bool] = bool) -> tuple[Ints, Cursor]:
             while peer.state.step:
                 if is_cancelled():
@@ -172,3 +176,16 @@ def test_only_an_unreachable_validation_set_is_retried(error: Exception) -> None
     assert bool(validation.dataset) == is_retried
     losses = list(validation())
     assert np.mean(losses) == pytest.approx(trainer.gradients.loss(windows)) if is_retried else not losses
+
+
+def test_a_peer_that_has_lost_its_disk_does_not_repeat_its_batches() -> None:
+    def read(round: int) -> set[bytes]:
+        run = tiny()
+        real = gradients(run)
+        model = Mock(model=real.model, backend=real.backend)
+        model.accumulate.return_value = None
+        optimizer = Mock(shard=0, progress=Mock(round=round, revision=0))
+        Trainer(run, model, sequences(run)).step(optimizer)
+        return {row.tobytes() for row in model.accumulate.call_args.args[0]}
+
+    assert read(0) == read(0) and not read(0) & read(3)

@@ -25,7 +25,7 @@ from peer.membership.organizer import (
 from peer.monitoring.status import Status, read_status
 from peer.net.hivemind_node import PORTS_FILE
 from peer.optim.inner import Kind, ScheduleConfig, amended_lr_factor
-from peer.optim.outer import OuterConfig
+from peer.optim.outer_rule import OuterConfig
 from peer.storage.home import Home
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 

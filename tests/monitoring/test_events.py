@@ -39,6 +39,7 @@ JSON_NAMES: dict[object, str] = {
     float: "number",
     str: "string",
     bool: "boolean",
+    bool | None: "boolean or null",
     int | None: "integer or null",
     float | None: "number or null",
     str | None: "string or null",
@@ -86,7 +87,7 @@ def test_an_event_is_one_line_of_json(path: Path) -> None:
         '"model": "gpt-nano", "parameters": 1000, "device": "cpu", "dtype": "float32", "round": 3, "rounds": 200, '
         '"how": "fresh", '
         '"addresses": ["h:1"], "bootstraps": [], "pid": 42, "version": "0.1.0", "processes": 1, "link": "", '
-        '"max_upload": null, "max_download": null, "quota": null, "unit": "tokens"}\n'
+        '"max_upload": null, "max_download": null, "quota": null, "unit": "tokens", "is_auxiliary": false}\n'
     )
 
 

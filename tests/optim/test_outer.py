@@ -15,17 +15,8 @@ from peer.averaging.delta import MAX_BATCH
 from peer.core.scratch import Scratch
 from peer.core.state import State, Tensors
 from peer.optim.inner import InnerConfig
-from peer.optim.outer import (
-    MAX_DIVERGENCE,
-    Conditions,
-    OuterConfig,
-    OuterSettings,
-    SwarmSpeeds,
-    local_update_norm,
-    momentum_of,
-    outer_step,
-    reset_to_anchor,
-)
+from peer.optim.outer import local_update_norm, momentum_of, outer_step, reset_to_anchor
+from peer.optim.outer_rule import MAX_DIVERGENCE, Conditions, OuterConfig, OuterSettings, SwarmSpeeds
 from peer.run import ExchangeConfig
 
 

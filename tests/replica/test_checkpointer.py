@@ -22,7 +22,7 @@ from peer.monitoring import event_log
 from peer.monitoring.event_log import EventLog
 from peer.replica.checkpointer import Checkpointer
 from peer.replica.save_schedule import MAX_BYTES_PER_DAY, SaveSchedule
-from peer.storage import checkpoint
+from peer.storage import checkpoint, checkpoint_list
 from peer.storage.retention import default_budget
 from peer.storage.staging import BLOCK_BYTES
 from tests.support.small_disk import limit_file_size
@@ -75,7 +75,7 @@ def alarms(home: Path) -> list[tuple[bool, str]]:
 
 
 def saved_weight(home: Path, name: str) -> float:
-    return float(checkpoint.read(checkpoint.select(home, name).path, RUN).state.weights["w"][0])
+    return float(checkpoint.read(checkpoint_list.select(home, name).path, RUN).state.weights["w"][0])
 
 
 def count_parameters(model: str) -> int:
@@ -141,7 +141,7 @@ def test_real_files_stay_within_the_write_budget(tmp_path: Path, events: EventLo
         else:
             checkpointer.keep_if_best(validate(state, 1e5 - now_s))
         checkpointer.flush()
-        written = {entry.path: entry.size_bytes for entry in checkpoint.entries(tmp_path)} | written
+        written = {entry.path: entry.size_bytes for entry in checkpoint_list.entries(tmp_path)} | written
     assert 120e9 < scale * sum(written.values()) <= 140e9
     assert checkpointer.has_skipped_best
 
@@ -177,13 +177,13 @@ def test_training_continues_while_the_captured_states_are_written_in_order(tmp_p
         checkpointer.keep_if_best(validate(state, loss))
     checkpointer.keep_replaced(validate(state, 6.0))
     state.weights["w"].fill_(torch.nan)
-    assert not checkpoint.entries(tmp_path)
+    assert not checkpoint_list.entries(tmp_path)
     assert not checkpointer.is_due
 
     disk.ready.set()
     checkpointer.flush()
     assert [saved_weight(tmp_path, name) for name in ("latest", "best", "replaced")] == [5.0, 3.0, 6.0]
-    entries = checkpoint.entries(tmp_path)
+    entries = checkpoint_list.entries(tmp_path)
     assert [(entry.kind, entry.round) for entry in entries] == [("replaced", 4), ("best", 3), ("regular", 1)]
     assert checkpoint.read(entries[-1].path, RUN).state.extra == {"data": [1]}
 
@@ -215,7 +215,7 @@ def test_a_final_save_follows_the_save_in_flight(tmp_path: Path, events: EventLo
     state = adamw_state(1_000_000)
     checkpointer.save_in_background(validate(state, 2.0))
     assert checkpointer.save(validate(state, 1.0))
-    assert [entry.round for entry in checkpoint.entries(tmp_path)] == [2, 1]
+    assert [entry.round for entry in checkpoint_list.entries(tmp_path)] == [2, 1]
 
 
 def test_nothing_is_written_after_closing(tmp_path: Path, events: EventLog) -> None:
@@ -296,7 +296,7 @@ def test_best_state_is_written_only_once(tmp_path: Path, events: EventLog) -> No
     checkpointer.save_in_background(validate(state, 2.0), measured=True)
     checkpointer.keep_if_best(state)
     checkpointer.flush()
-    assert checkpoint.entries(tmp_path) == [checkpoint.select(tmp_path, "best")]
+    assert checkpoint_list.entries(tmp_path) == [checkpoint_list.select(tmp_path, "best")]
 
 
 @pytest.mark.parametrize("part", ["weights", "anchor"])

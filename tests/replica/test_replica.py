@@ -13,7 +13,7 @@ from torch import Tensor
 
 from peer.core.member import Claims, Member
 from peer.core.state import State
-from peer.optim.outer import OuterConfig
+from peer.optim.outer_rule import OuterConfig
 from peer.replica.replica import Replica
 from peer.run import Run
 from peer.storage import checkpoint

@@ -15,7 +15,8 @@ from peer.core.state import State, Tensors
 from peer.errors import ConfigError
 from peer.lm.agreement import relative_distance
 from peer.monitoring.events import EventRecord
-from peer.optim.outer import OuterConfig, local_update_norm
+from peer.optim.outer import local_update_norm
+from peer.optim.outer_rule import OuterConfig
 from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change, Link, Links
 from tests.support.virtual_swarm import (

@@ -24,7 +24,7 @@ from torch import Tensor
 from peer.core.state import SCALARS, State
 from peer.core.validation import Validation
 from peer.errors import ConfigError
-from peer.storage import checkpoint
+from peer.storage import checkpoint, checkpoint_list
 from peer.storage.checkpoint import Label, LoadedCheckpoint, SavedCheckpoint
 from tests.support.small_disk import SmallDisk, flip_bit, limit_file_size
 
@@ -76,14 +76,14 @@ def load(home: Path) -> LoadedCheckpoint:
 
 
 def names(home: Path) -> list[str]:
-    return sorted(path.name for path in (home / "checkpoints").iterdir() if path.name != checkpoint.MANAGED)
+    return sorted(path.name for path in (home / "checkpoints").iterdir() if path.name != checkpoint_list.MANAGED)
 
 
 def rewrite(saved: SavedCheckpoint, **changes: Any) -> None:
     """Modify fields of a state.json, keeping its `check` valid."""
-    about = json.loads((saved.path / checkpoint.ABOUT).read_text()) | changes
+    about = json.loads((saved.path / checkpoint_list.ABOUT).read_text()) | changes
     del about["check"]
-    (saved.path / checkpoint.ABOUT).write_text(json.dumps(about | {"check": checkpoint.check(about)}))
+    (saved.path / checkpoint_list.ABOUT).write_text(json.dumps(about | {"check": checkpoint_list.check(about)}))
 
 
 # ---------------------------------------------------------------- save and load
@@ -91,9 +91,9 @@ def rewrite(saved: SavedCheckpoint, **changes: Any) -> None:
 
 def test_a_checkpoint_from_before_the_origin_was_saved_can_be_loaded(tmp_path: Path) -> None:
     state = a_state(1, 42, 1234)
-    file = checkpoint.save(tmp_path, state, RUN).path / checkpoint.ABOUT
+    file = checkpoint.save(tmp_path, state, RUN).path / checkpoint_list.ABOUT
     about = {key: value for key, value in json.loads(file.read_text()).items() if key not in ("origin", "check")}
-    file.write_text(json.dumps(about | {"check": checkpoint.check(about)}))
+    file.write_text(json.dumps(about | {"check": checkpoint_list.check(about)}))
     assert_equal(load(tmp_path).state, state)
 
 
@@ -123,7 +123,7 @@ def test_a_checkpoint_preserves_any_tensor_name_and_counter(shapes: dict[str, in
 
 def test_a_home_without_checkpoints_has_none(tmp_path: Path) -> None:
     assert checkpoint.load(tmp_path, RUN) is None
-    assert checkpoint.newest(tmp_path) is None
+    assert checkpoint_list.newest(tmp_path) is None
     (tmp_path / "checkpoints").mkdir()
     (tmp_path / "checkpoints" / "mine").mkdir()
     assert checkpoint.load(tmp_path, RUN) is None
@@ -166,7 +166,7 @@ def test_the_two_newest_stay_complete_and_the_last_one_written_is_the_newest(tmp
     for seed, (round, step) in enumerate([(1, 10), (2, 20), (2, 20), (2, 23), (1, 12)]):
         checkpoint.save(tmp_path, a_state(seed, round, step), RUN)
         assert_equal(load(tmp_path).state, a_state(seed, round, step))
-    assert [entry.path.name for entry in checkpoint.entries(tmp_path) if entry.optimizer_bytes] == [
+    assert [entry.path.name for entry in checkpoint_list.entries(tmp_path) if entry.optimizer_bytes] == [
         "round-00000001-step-00000012-save-00000005",
         "round-00000002-step-00000023-save-00000004",
     ]
@@ -175,12 +175,12 @@ def test_the_two_newest_stay_complete_and_the_last_one_written_is_the_newest(tmp
 def test_the_newest_checkpoint_is_described_without_its_tensors(tmp_path: Path) -> None:
     checkpoint.save(tmp_path, a_state(), RUN)
     saved = checkpoint.save(tmp_path, a_state(1, 5, 6), RUN)
-    entry = checkpoint.newest(tmp_path)
+    entry = checkpoint_list.newest(tmp_path)
     assert entry is not None
     assert (entry.path, entry.run_id, entry.round, entry.step) == (saved.path, RUN, 5, 6)
     assert entry.size_bytes == saved.size_bytes
     os.truncate(saved.path / "weights.safetensors", 9)
-    entry = checkpoint.newest(tmp_path)
+    entry = checkpoint_list.newest(tmp_path)
     assert entry is not None
     assert entry.round == 0
 
@@ -292,7 +292,7 @@ def test_corrupted_foreign_renamed_and_restored_checkpoints_are_not_pruned(tmp_p
     def save(round: int) -> Path:
         return checkpoint.save(tmp_path, a_state(round=round), RUN, max_bytes=1).path
 
-    os.truncate((damaged := save(1)) / checkpoint.WEIGHTS, 100)
+    os.truncate((damaged := save(1)) / checkpoint_list.WEIGHTS, 100)
     renamed = save(2).rename(damaged.with_name("mine"))
     shutil.copytree(restored := save(3), tmp_path / "backup")
     save(4)
@@ -317,14 +317,14 @@ def test_a_thinned_checkpoint_yields_a_complete_state(tmp_path: Path) -> None:
 def test_checkpoints_are_selected_by_name_and_later_copies_are_not_resumed_from(tmp_path: Path) -> None:
     latest = checkpoint.save(tmp_path, a_state(round=5), RUN).path
     with pytest.raises(ConfigError, match=r"choose one of: latest, 5$"):  # its validation may be stale
-        checkpoint.select(tmp_path, "best")
+        checkpoint_list.select(tmp_path, "best")
     best = checkpoint.save(tmp_path, a_state(round=3), RUN, Label("best", measured=True, time=7.0)).path
     replaced = checkpoint.save(tmp_path, a_state(round=9), RUN, Label("replaced")).path
     backup = shutil.copytree(best, tmp_path / "backup")
     expected = {"latest": latest, "best": best, "replaced": replaced, "3": best, best.name: best, str(backup): backup}
-    assert {name: checkpoint.select(tmp_path, name).path for name in expected} == expected
+    assert {name: checkpoint_list.select(tmp_path, name).path for name in expected} == expected
     assert load(tmp_path).path == latest
-    assert checkpoint.newest(tmp_path) == checkpoint.select(tmp_path, "latest")
+    assert checkpoint_list.newest(tmp_path) == checkpoint_list.select(tmp_path, "latest")
     assert checkpoint.read(best, RUN).time == 7.0
 
 
@@ -377,7 +377,7 @@ def test_a_kill_at_any_instant_leaves_the_previous_checkpoint_or_the_new_one(tmp
     # Kills before the rename, kills after it, and a save that had fewer system calls.
     assert seen == {("killed", False), ("killed", True), ("saved", True)}
     checkpoint.save(tmp_path, a_state(), RUN)
-    assert names(tmp_path) == sorted(entry.path.name for entry in checkpoint.managed_entries(tmp_path, RUN))
+    assert names(tmp_path) == sorted(entry.path.name for entry in checkpoint_list.managed_entries(tmp_path, RUN))
 
 
 def test_failed_write_leaves_only_the_previous_checkpoints(tmp_path: Path) -> None:
@@ -413,13 +413,13 @@ def test_the_best_and_the_last_replaced_weights_are_not_removed_to_make_room(sma
     small_disk.fill()
     with pytest.raises(OSError, match="No space left"):
         save_large(small_disk.path, 1)
-    assert len(checkpoint.entries(small_disk.path)) == 3
+    assert len(checkpoint_list.entries(small_disk.path)) == 3
 
 
 def test_the_only_intact_checkpoint_is_not_removed_to_make_room(small_disk: SmallDisk) -> None:
     home = small_disk.path
     save_large(home, 0)
-    flip_bit(save_large(home, 1) / checkpoint.WEIGHTS, -1)
+    flip_bit(save_large(home, 1) / checkpoint_list.WEIGHTS, -1)
     small_disk.fill()
     with pytest.raises(OSError, match="No space left"):
         save_large(home, 2)

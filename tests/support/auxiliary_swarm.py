@@ -126,5 +126,5 @@ class AuxiliarySwarm:
         while not optimizer.finished:
             runtime.sleep(STEP_S)
             gradient = weights.detach() - 1 + torch.randn(SHAPE, generator=generator)
-            weights.grad = self.gradients.get(name, lambda each: each)(gradient)
+            weights.grad = self.gradients[name](gradient) if name in self.gradients else gradient
             optimizer.step()

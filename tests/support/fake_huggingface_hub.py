@@ -103,6 +103,8 @@ def fake_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeHu
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
         monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub-cache"))
         monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "hub-cache"))
+        monkeypatch.setattr(constants, "HF_ASSETS_CACHE", str(tmp_path / "assets"))
+        monkeypatch.setenv("HF_ASSETS_CACHE", str(tmp_path / "assets"))
         local_folder.cache_clear()
         monkeypatch.setattr(huggingface, "client", huggingface.HubClient())
         monkeypatch.setenv("HF_ENDPOINT", server.endpoint)

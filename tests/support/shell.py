@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from peer.storage import checkpoint
+from peer.storage import checkpoint_list
 from tests.support import fork_server
 from tests.support.fork_server import PEER, Process
 from tests.support.process_swarm import STEP_S
@@ -106,7 +106,9 @@ class Shell:
 
         def is_ready(log: str) -> bool:
             # The checkpoint is written in the background, after the round has been logged.
-            return bool(done.search(log) and (not alone or checkpoint.newest(self.folder / name))) or "stopped" in log
+            return (
+                bool(done.search(log) and (not alone or checkpoint_list.newest(self.folder / name))) or "stopped" in log
+            )
 
         return self.until(name, is_ready)
 

@@ -47,11 +47,12 @@ class Pair:
         seed: int = 0,
         check_norm: Callable[[float], Refusal | None] = lambda norm: None,
         is_swapped: bool = False,
+        one_bit: bool = False,
     ) -> None:
         self.a = a
         self.b = b
         model = SlicedModel(shapes_of(a), codec)
-        self.layout = model.layout(range(model.count) if slices is None else slices)
+        self.layout = model.layout(range(model.count) if slices is None else slices, one_bit)
         self.initiator = ExchangeProtocol(True, self.layout, seed.to_bytes(16), check_norm, is_swapped)
         self.responder = ExchangeProtocol(False, self.layout, seed.to_bytes(16), check_norm, is_swapped)
 

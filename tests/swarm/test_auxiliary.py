@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from peer.averaging.matchmaker import AMPLE_SHARE, LIMITED_SHARE
-from peer.optim.outer import OuterConfig
+from peer.optim.outer_rule import OuterConfig
 from peer.replica.auxiliary import auxiliary_weight
 from peer.run import ExchangeConfig
 from peer.simulation.virtual_runtime import run_virtual

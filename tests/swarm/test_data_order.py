@@ -25,7 +25,7 @@ from peer.lm.data.loader import SourceLoader
 from peer.lm.data.sampler import Cursor
 from peer.lm.models import tokenizer
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
-from peer.storage import checkpoint
+from peer.storage import checkpoint, checkpoint_list
 from peer.storage.home import Home
 from tests.support.memory_swarm import DEADLINE_S, real_time_run
 
@@ -79,7 +79,7 @@ def test_no_window_is_lost_and_only_those_since_the_last_checkpoint_are_repeated
         return log.read_text().splitlines() if log.exists() else []
 
     def saved_step() -> int:
-        found = checkpoint.newest(home.path)
+        found = checkpoint_list.newest(home.path)
         return found.step if found else 0
 
     context = multiprocessing.get_context("forkserver")

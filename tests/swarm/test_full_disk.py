@@ -12,7 +12,7 @@ from peer.daemon.daemon import main
 from peer.errors import ConfigError
 from peer.monitoring import event_log
 from peer.monitoring.status import read_status
-from peer.storage import checkpoint
+from peer.storage import checkpoint, checkpoint_list
 from peer.storage.home import Home
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 from tests.support.small_disk import SmallDisk
@@ -23,7 +23,7 @@ RUN = tiny_run(rounds=100_000)
 
 
 def saved_round(home: Home) -> int:
-    entry = checkpoint.newest(home.path)
+    entry = checkpoint_list.newest(home.path)
     assert entry is not None
     return entry.round
 
@@ -33,7 +33,7 @@ async def test_full_disk_suspends_checkpoints_but_not_training(
 ) -> None:
     swarm, home = MemorySwarm(small_disk.path, RUN), Home(small_disk.path / "ann")
     last = (await swarm.join("ann", rounds=1)).round
-    for older in checkpoint.checkpoint_paths(home.checkpoints)[1:]:  # deleting it would make room
+    for older in checkpoint_list.checkpoint_paths(home.checkpoints)[1:]:  # deleting it would make room
         shutil.rmtree(older)
     small_disk.fill()
 
@@ -107,7 +107,7 @@ async def test_peer_exits_without_recreating_its_removed_home(tmp_path: Path) ->
     with pytest.raises(ConfigError, match="was removed or moved while this peer was running"):
         await life
     assert not (home.path / "checkpoints").exists()
-    assert checkpoint.checkpoint_paths(tmp_path / "moved" / "checkpoints")
+    assert checkpoint_list.checkpoint_paths(tmp_path / "moved" / "checkpoints")
 
 
 def test_a_new_home_on_a_full_or_read_only_disk_is_refused_in_one_sentence(small_disk: SmallDisk) -> None:

@@ -61,7 +61,7 @@ def table(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def hub(fake_hub: FakeHub, table: Path) -> FakeHub:
     root = fake_hub.folder / FINEWEB
     names = [f"data/CC-MAIN-2013-{n // 2}/train-{n % 2:05}-of-00002.parquet" for n in range(FILES)]
-    for name in (*names, "sample/10BT/000_00000.parquet"):
+    for name in (*names, *(f"sample/10BT/{n:03}_00000.parquet" for n in range(FILES))):
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).symlink_to(table)
     (root / "README.md").write_text(CARD)

@@ -17,7 +17,7 @@ import peer
 from peer.monitoring.status import read_status
 from peer.net.base import Member, Serve
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
-from peer.storage import checkpoint
+from peer.storage import checkpoint, checkpoint_list
 from peer.swarm.health import Phase
 from peer.system import runtime
 from peer.system.tasks import run_until
@@ -137,7 +137,7 @@ async def test_a_pause_saves_and_training_continues_afterwards(tmp_path: Path) -
     await script.until(lambda: script.steps == 2)
     script.home.pause()
     await script.until(lambda: script.phase == "paused")
-    assert checkpoint.select(script.home.path, "latest").step == 2
+    assert checkpoint_list.select(script.home.path, "latest").step == 2
     script.allowed_steps = math.inf
     script.home.resume()
     assert await script.result

@@ -15,9 +15,9 @@ from peer.core.state import State
 from peer.core.version import PROTOCOL
 from peer.monitoring.status import fold
 from peer.net.base import IncomingStream
-from peer.optim.outer import OuterConfig
+from peer.optim.outer_rule import OuterConfig
 from peer.simulation.memory_network import Connection
-from peer.storage import checkpoint
+from peer.storage import checkpoint, checkpoint_list
 from peer.storage.home import Home
 from peer.system import runtime
 from peer.wire.peer_pb2 import BlockRequest, Message, Offer, StateRequest
@@ -250,7 +250,7 @@ async def test_pause_abandons_the_current_step(swarm: MemorySwarm) -> None:
 
     await swarm.between_steps("ann", prepare)
     await swarm.until(lambda: swarm.events("ann", "pause"))
-    assert [checkpoint.select(home.path, "latest").step] == steps
+    assert [checkpoint_list.select(home.path, "latest").step] == steps
     await swarm.stop()
 
 

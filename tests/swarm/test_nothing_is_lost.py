@@ -20,7 +20,7 @@ from peer.membership import organizer
 from peer.membership.amendment_store import AmendmentStore
 from peer.monitoring.status import fold
 from peer.optim.inner import ScheduleConfig
-from peer.storage import checkpoint
+from peer.storage import checkpoint, checkpoint_list
 from peer.storage.home import Home
 from tests.support.fake_donor import FakeDonor
 from tests.support.memorizer import memorize
@@ -42,7 +42,7 @@ def losses(swarm: MemorySwarm, name: str) -> list[float]:
 
 
 def saved_state(swarm: MemorySwarm, name: str, which: str = "latest") -> State:
-    return checkpoint.read(checkpoint.select(swarm.folder / name, which).path, swarm.run.run_id).state
+    return checkpoint.read(checkpoint_list.select(swarm.folder / name, which).path, swarm.run.run_id).state
 
 
 async def start_donor(swarm: MemorySwarm, state: State) -> FakeDonor:
@@ -141,7 +141,7 @@ async def test_peer_recovers_from_a_nan_weight(swarm: MemorySwarm, source: str) 
     assert swarm.events("ann", "state-decision")[0]["source"] == source
     assert all(event["loss"] is not None for event in swarm.events("ann", "round"))
     assert losses(swarm, "ann")[-1] < losses(swarm, "ann")[0]
-    kept = checkpoint.entries(swarm.folder / "ann")
+    kept = checkpoint_list.entries(swarm.folder / "ann")
     assert kept and all(all_finite(checkpoint.read(each.path, RUN.run_id).state.weights) for each in kept)
 
 
@@ -224,7 +224,7 @@ async def test_a_rollback_reaches_a_training_peer_and_one_that_was_offline(swarm
     home = Home(swarm.folder / "ann")
     run = swarm.run = organizer.create_run(RUN, home.path)
     await swarm.join("ann", rounds=1)
-    early = checkpoint.select(home.path, "latest")
+    early = checkpoint_list.select(home.path, "latest")
     shutil.copytree(early.path, home.rollback)
     swarm.join("ann")
     await swarm.train(10, "ann")
@@ -241,7 +241,7 @@ async def test_a_rollback_reaches_a_training_peer_and_one_that_was_offline(swarm
         await swarm.train(2, name)
         assert losses(swarm, name)[-1] > 1.1 * before[-1]  # the worse model is kept, because the organizer ordered it
     await swarm.stop()
-    assert checkpoint.select(home.path, "best").generation == version
+    assert checkpoint_list.select(home.path, "best").generation == version
 
 
 # ---------------------------------------------------------------- real processes

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from peer.storage import checkpoint
+from peer.storage import checkpoint_list
 from peer.storage.home import Home
 from tests.support.markdown import ROOT
 from tests.support.process_swarm import Processes, children, gone, run_peer, tiny_config
@@ -44,7 +44,7 @@ def test_a_killed_peer_is_named_and_an_interrupt_still_gets_a_report(processes: 
     run.write_text(f"model = '{tiny_config(128)}'\nrounds = 2000\n")
     swarm = processes.start("swarm", "swarm", "--peers", "2", "--run", run, "--json", "--home", home)
     homes = [Home(home / f"peer-{number}") for number in (1, 2)]
-    processes.until(lambda: all(checkpoint.newest(each.path) for each in homes))
+    processes.until(lambda: all(checkpoint_list.newest(each.path) for each in homes))
     below, holder = children(swarm.pid), homes[0].holder()
     assert holder is not None and holder.pid in below
     os.kill(holder.pid, signal.SIGKILL)

@@ -18,7 +18,7 @@ from peer.core.amendment import Amendment
 from peer.core.member import Claims, Member
 from peer.core.summary import StateSummary
 from peer.core.token_count import plausible_speeds
-from peer.daemon.plan import PlanReporter
+from peer.daemon.plan import ProgressReporter
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
 from peer.membership.member_list import MemberList
@@ -75,7 +75,7 @@ def test_a_round_without_steps_is_not_reported_as_done(steps: int) -> None:
     """A step that is longer than a round is still running when the round's time is up."""
     progress = Mock(round=1, rounds=4, fraction=1.0, steps=steps, step_s=120.0, round_s=120.0, work=0, budget=None)
     progress.configure_mock(work_per_s=10.0, others_per_s=0.0)
-    line = PlanReporter(Mock(), tiny_run(), Mock(), Mock(progress=progress, param_groups=[])).describe_progress()
+    line = ProgressReporter(Mock(), tiny_run(), Mock(), Mock(progress=progress, param_groups=[])).describe_progress()
     assert ("100% done" in line) == bool(steps) and "the run ends in 4 min" in line
 
 

@@ -1,4 +1,4 @@
-"""Reads datasets from the Hugging Face Hub using HTTP range requests.
+"""Reads datasets from the Hugging Face Hub using HTTP range requests. Small ones are downloaded once.
 
 A single API request retrieves a dataset's commit, card and file sizes. The `datasets` library is not used, because it
 lists folders one by one and retries internally, outside of this peer's deadlines and traffic limits.
@@ -6,12 +6,17 @@ lists folders one by one and retries internally, outside of this peer's deadline
 
 from __future__ import annotations
 
+import fcntl
+import hashlib
 import io
+import os
 import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import IO, Any
 from urllib.parse import quote
 
@@ -21,6 +26,13 @@ from peer.errors import ConfigError
 from peer.lm.data.formats import SourceUnavailable
 from peer.lm.data.source import File, Format, HubDataset, content_by_name
 from peer.lm.models.hub import REQUEST_TIMEOUT_S, network_errors, reason
+from peer.system.files import disk_error_advice
+from peer.system.progress import activity
+from peer.units import size
+
+DOWNLOAD_BYTES = 1 << 30
+"""Size up to which a dataset is downloaded. It may have fewer independent parts than a run has shards, so that a peer
+that streamed it would fetch each part again and again."""
 
 RATE_WINDOW_S = 300
 """Length of the Hub's rate limit window, in seconds.
@@ -30,7 +42,7 @@ This is also the delay after an HTTP 429 response that does not specify a retry 
 
 _MAX_PAUSE_S = 3600
 _MAX_LISTING_BYTES = 64 << 20
-_BLOCK_BYTES = 4 << 20
+_BLOCK_BYTES, _DOWNLOAD_BLOCK_BYTES = 4 << 20, 32 << 20
 _CHUNK_BYTES = 1 << 18
 
 _TRAIN_NAMES = (
@@ -229,6 +241,53 @@ def hub_files(dataset: HubDataset) -> list[File]:
             f"dataset '{dataset}' is gated ({error}); request access on its page, and log in with `hf auth login`"
         ) from error
     return files
+
+
+def local_copy(dataset: HubDataset) -> Path | None:
+    """Return a folder with the files of a small dataset, after downloading them or the rest of them if necessary.
+
+    Returns:
+        None if the dataset is larger than `DOWNLOAD_BYTES`, or if the Hub cannot tell its size at the moment.
+
+    Raises:
+        ConfigError: See `hub_files`. Also raised if the files cannot be stored.
+        SourceUnavailable: If the download is interrupted.
+    """
+    try:
+        dataset = replace(dataset, commit=dataset.commit or client.listing(dataset).sha)
+        if (complete := _copy_folder(dataset) / ".complete").exists():
+            return complete.parent
+        files = hub_files(dataset)
+    except SourceUnavailable:
+        return None
+    if (total_bytes := sum(file.size_bytes for file in files)) > DOWNLOAD_BYTES:
+        return None
+    folder = complete.parent
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        with activity(f"downloading {dataset.name} ({size(total_bytes)})"), (folder / ".lock").open("wb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # Another peer on this machine may be downloading it.
+            for number, file in enumerate(files):
+                _download(file, folder / f"{number:05}-{Path(file.name).name[-100:]}")
+            complete.touch()
+    except OSError as error:
+        raise ConfigError(f"cannot store '{dataset}': {disk_error_advice(error, folder)}, or set HF_HOME") from error
+    return folder
+
+
+def _copy_folder(dataset: HubDataset) -> Path:
+    from huggingface_hub import constants
+
+    name = f"{dataset.name.replace('/', '--')}-{hashlib.sha256(str(dataset).encode()).hexdigest()[:16]}"
+    return Path(constants.HF_ASSETS_CACHE) / "peerloom" / "datasets" / name
+
+
+def _download(file: File, path: Path) -> None:
+    with path.open("ab") as copy:
+        for start in range(copy.tell(), file.size_bytes, _DOWNLOAD_BLOCK_BYTES):
+            copy.write(client.get(quote(file.name), range(start, min(start + _DOWNLOAD_BLOCK_BYTES, file.size_bytes))))
+        copy.flush()
+        os.fsync(copy.fileno())
 
 
 def _select_subset(dataset: HubDataset, card: _Card) -> _Subset:

@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -17,14 +17,16 @@ import numpy as np
 from peer.errors import Cancelled, ConfigError, Unreachable
 from peer.lm.data import huggingface, token_files
 from peer.lm.data import source as naming
+from peer.lm.data.batch_size import CorpusSize
 from peer.lm.data.formats import SourceUnavailable, Unit, read_footer, units
 from peer.lm.data.layouts import RecordReader
 from peer.lm.data.preview import PREVIEW_TOKENS, describe_example, first_words, split_examples
 from peer.lm.data.sampler import Cursor, DataCursor, Ints, Sequences, Tokens, never
 from peer.lm.data.source import File, Format, Source, find_files, local_file
-from peer.lm.data.streaming import IDLE_TIMEOUT_S, Documents, Prefetcher
-from peer.lm.models.chat import PADDING, UNLABELED, Conversation, has_conversations, pack, pack_array
+from peer.lm.data.streaming import HELD_OUT, IDLE_TIMEOUT_S, MAX_PARTS, Documents, Prefetcher
+from peer.lm.models.chat import PADDING, START, UNLABELED, Conversation, has_conversations, pack, pack_array
 from peer.lm.models.tokenizer import Tokenizer
+from peer.units import counted, quantity
 
 logger = logging.getLogger(__name__)
 
@@ -41,12 +43,14 @@ class Part:
         weight: Sampling weight relative to the other sources.
         stream: The training sequences.
         heldout: Function that returns validation tokens, given the desired and the minimum number of tokens.
+        split: How much of the source is held out, in words.
     """
 
     name: str
     weight: float
     stream: Sequences | Prefetcher
     heldout: Callable[[int, int], Tokens]
+    split: str = f"1 in {HELD_OUT} documents"
 
 
 class Mixture:
@@ -66,6 +70,15 @@ class Mixture:
     def bad_rows(self) -> int:
         """Total number of rows skipped so far across all sources."""
         return sum(part.stream.bad_rows for part in self._parts.values())
+
+    @property
+    def split(self) -> str:
+        """How much of the sources is held out for validation, in words."""
+        return " and ".join(dict.fromkeys(part.split for part in self._parts.values()))
+
+    def start(self, shard: int, epoch: int) -> Cursor:
+        """Return the position at which a shard begins an epoch."""
+        return Cursor(shard, dict.fromkeys(self._parts, DataCursor(epoch)))
 
     def read(self, cursor: Cursor, count: int, given_up: Callable[[], bool] = never) -> tuple[Ints, Cursor]:
         """Read the next ``count`` windows.
@@ -94,7 +107,7 @@ class Mixture:
 
     def sample(self, shard: int, epoch: int, count: int, given_up: Callable[[], bool] = never) -> Ints:
         """Return the first windows that a shard reads in an epoch. See `read` for the shape and the errors."""
-        return self.read(Cursor(shard, dict.fromkeys(self._parts, DataCursor(epoch))), count, given_up)[0]
+        return self.read(self.start(shard, epoch), count, given_up)[0]
 
     def heldout(self, tokens: int, min_tokens: int) -> Tokens:
         """Return about ``tokens`` validation tokens, drawn from the sources in proportion to their weights.
@@ -183,12 +196,13 @@ class SourceLoader:
     def open(self, names: Sequence[str]) -> Mixture:
         """Open the given sources as a mixture.
 
-        Hub datasets are opened lazily, so any errors in opening them are not raised until the first read.
+        Small Hub datasets are downloaded. If the Hub cannot be reached, the mixture's reads wait for it.
 
         Raises:
             ConfigError: If a source is invalid, missing or unreadable.
+            Unreachable: If a download is interrupted.
         """
-        return Mixture([self._part(each) for each in naming.parse(names)])
+        return Mixture([self._part(_downloaded(each)) for each in naming.parse(names)])
 
     def read(self, name: str, max_tokens: int) -> Tokens:
         """Return a source's tokens without a validation split. Large sources are truncated to ``max_tokens``."""
@@ -232,12 +246,22 @@ class SourceLoader:
 
     def count_tokens(self, source: Source) -> int:
         """Return the number of training tokens in one source, as described in `estimate_tokens`."""
+        source = _downloaded(source)
         files = _local_files(source)
         if arrays := self._arrays(source, files):
             return sum(map(len, arrays[0]))
         with _unreachable_if_lost(source):
             files = huggingface.hub_files(source.dataset) if source.dataset else files
             return round(math.fsum(map(_text_bytes, files)) / self._bytes_per_token(source, files))
+
+    def measure(self, source: Source) -> CorpusSize | None:
+        """Return the size of a text source before it is packed, or None if it is too large to tokenize in advance."""
+        source = _downloaded(source)
+        if _token_paths(files := _local_files(source)) or not _are_small(files):
+            return None
+        tokens = token_files.load_tokens(source.where, self.tokenizer, self.cache, self._reader(source))
+        starts = np.flatnonzero(tokens & START) if has_conversations(tokens) else np.empty(0, np.int64)
+        return CorpusSize(len(tokens), int(np.diff(starts, append=len(tokens)).max(initial=0)))
 
     def _bytes_per_token(self, source: Source, files: list[File]) -> float:
         """Estimate the number of bytes per token.
@@ -267,7 +291,13 @@ class SourceLoader:
 
     def _documents(self, source: Source, files: list[File]) -> Documents:
         def find_units() -> list[Unit]:
-            return units(huggingface.hub_files(source.dataset) if source.dataset else files, self._reader(source))
+            found = units(huggingface.hub_files(source.dataset) if source.dataset else files, self._reader(source))
+            if source.dataset and (waste := min(self.shards, MAX_PARTS) // max(1, len(found))) > 1:
+                logger.warning(
+                    f"data '{source.name}' can be read in only {counted(len(found), 'part')}, so a peer downloads "
+                    f"{waste} times as much as it trains on; use a dataset in Parquet or uncompressed JSON Lines"
+                )
+            return found
 
         return Documents(source.name, find_units, self.tokenizer, self.length, self.shards, self.seed)
 
@@ -280,7 +310,7 @@ class SourceLoader:
                 next(self._documents(source, files).all_texts(), None)
             vocabulary = self.tokenizer.vocabulary_size if _token_paths(files) else None
             stream = Sequences(train, self.length, self.shards, self.seed, vocabulary)
-            return Part(name, source.weight, stream, lambda tokens, min_tokens: validation)
+            return Part(name, source.weight, stream, lambda tokens, min_tokens: validation, _describe_split(*arrays))
         documents = self._documents(source, files)
         if files:
             with _unreachable_if_lost(source):
@@ -359,9 +389,23 @@ def estimate_tokens(sources: Sequence[str], tokenizer: Tokenizer, cache: Path | 
     return sum(loader.count_tokens(each) for each in naming.parse(sources))
 
 
+def _describe_split(train: list[Tokens], heldout: Tokens) -> str:
+    if not has_conversations(heldout):
+        return f"{quantity(len(heldout))} tokens"
+    count = np.count_nonzero(heldout & START)
+    return f"{count:,} of {count + np.count_nonzero(train[0][:-1] & START):,} conversations"
+
+
 def _text_bytes(file: File) -> float:
     """Estimate the uncompressed size of a file's text in bytes, using typical compression ratios for English."""
     return file.size_bytes * (1.6 if file.content.format is Format.PARQUET else 2.7 if file.content.compression else 1)
+
+
+def _downloaded(source: Source) -> Source:
+    """Return a source that reads the local copy of a small Hub dataset under its name, or else the source itself."""
+    with _unreachable_if_lost(source):
+        folder = huggingface.local_copy(source.dataset) if source.dataset else None
+    return replace(source, where=str(folder / "*")) if folder else source
 
 
 def _local_files(source: Source) -> list[File]:

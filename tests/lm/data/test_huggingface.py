@@ -11,14 +11,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from peer.errors import ConfigError
+from peer.errors import ConfigError, Unreachable
 from peer.lm.data import huggingface, loader, streaming
 from peer.lm.data.formats import SourceUnavailable
 from peer.lm.data.huggingface import hub_files
 from peer.lm.data.sampler import Cursor, DataCursor
 from peer.lm.data.source import HubDataset
 from peer.lm.data.streaming import held_out
-from tests.support.fake_huggingface_hub import FakeHub
+from tests.support.fake_huggingface_hub import COMMIT, FakeHub
 from tests.support.messages import collect_messages
 from tests.support.text_samples import (
     SHARDS,
@@ -108,6 +108,30 @@ def test_a_dataset_that_cannot_be_read_is_refused_at_the_first_read(
         source_loader(cache=tmp_path).open([source]).read(Cursor(), 1)
 
 
+@pytest.mark.parametrize(("subset", "pattern"), [("tables", "a/set/tables/*"), ("lines", "a/set/lines/*")])
+def test_a_small_dataset_is_downloaded_once_and_read_like_its_files(
+    hub: FakeHub, tmp_path: Path, folder: Path, subset: str, pattern: str
+) -> None:
+    def read(source: str, shard: int) -> np.ndarray:
+        return source_loader(cache=tmp_path / "cache").open([source]).read(Cursor(shard), 50)[0]
+
+    for shard in range(SHARDS):
+        np.testing.assert_array_equal(read(f"hf:a/set@{COMMIT}:{subset}", shard), read(f"{folder}/{pattern}", shard))
+        hub.set_mode("failing")
+    assert hub.sent_bytes == pytest.approx(sum(each.stat().st_size for each in folder.glob(pattern)), abs=1)
+
+
+def test_an_interrupted_download_is_resumed(hub: FakeHub, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(huggingface, "_DOWNLOAD_BLOCK_BYTES", 1000)
+    hub.limited, hub.limit_headers = {5}, {"Retry-After": "0"}
+    with pytest.raises(Unreachable, match="try again"):
+        source_loader().open(["hf:a/plain"])
+    copy = huggingface.local_copy(HubDataset("a/plain"))
+    original = (folder / "a/plain/train.jsonl").read_bytes()
+    assert copy and next(copy.glob("0*")).read_bytes() == original
+    assert hub.sent_bytes == pytest.approx(len(original), abs=2)
+
+
 def test_a_gated_dataset_asks_for_a_login(hub: FakeHub) -> None:
     hub.set_mode("gated")
     with pytest.raises(ConfigError, match="hf auth login"):
@@ -174,6 +198,7 @@ def test_units_derived_from_file_sizes_cover_every_row_once(
 def test_while_the_hub_is_unreachable_other_data_is_read_and_no_window_is_lost_or_repeated(
     hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
 ) -> None:
+    monkeypatch.setattr(huggingface, "DOWNLOAD_BYTES", 0)
     monkeypatch.setattr(loader, "IDLE_TIMEOUT_S", 1.0)
     monkeypatch.setattr(streaming, "AHEAD_TOKENS", 0)
     monkeypatch.setattr(streaming, "FIRST_RETRY_S", 0.01)

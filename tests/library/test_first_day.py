@@ -1,0 +1,57 @@
+"""What friends run into on their first day, and what they are told."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+import peer
+from peer.simulation.memory_network import MemoryHub
+from peer.storage.home import Home
+from tests.support.messages import collect_messages
+from tests.support.script import Script
+
+RUN = peer.Run("friends", rounds=30, round_seconds=10)
+
+
+def friend(hub: MemoryHub, home: Path, run: peer.Run, classes: list[int]) -> Script:
+    """Start a script that has its own initial weights, and only some of four classes to train and validate on."""
+
+    def loss_of(model: nn.Module, seed: int) -> Tensor:
+        return nn.functional.cross_entropy(model(5 * torch.eye(4)[classes]), torch.tensor(classes))
+
+    script = Script(hub, home, run)
+    torch.manual_seed(classes[0])
+    script.model, script.loss_of, script.lr = nn.Sequential(nn.Linear(4, 4)), loss_of, 0.05
+    script.options = {"eval_fn": lambda: loss_of(script.model, 0).item()}
+    return script
+
+
+@pytest.mark.virtual
+@pytest.mark.parametrize("non_iid", [False, True])
+async def test_friends_with_different_classes_are_told_about_non_iid(tmp_path: Path, non_iid: bool) -> None:
+    messages, hub = collect_messages(), MemoryHub()
+    run = replace(RUN, exchange=replace(RUN.exchange, non_iid=non_iid))
+    ann = friend(hub, tmp_path / "ann", run, [0, 1])
+    await ann.reach(5)
+    ben = friend(hub, tmp_path / "ben", run, [2, 3])
+    assert list(await asyncio.gather(ann.result, ben.result)) == [non_iid, non_iid]
+    if not non_iid:
+        alarms = [each["detail"] for script in (ann, ben) for each in script.alarms("no-exchanges") if each["on"]]
+        verdicts = [each for each in messages if "did not end on one model" in each]
+        assert len(alarms) == len(verdicts) == 2
+        assert all("non_iid" in each and "--max-upload" not in each for each in (*alarms, *verdicts))
+
+
+def test_a_data_worker_without_a_main_guard_is_told_about_the_guard(tmp_path: Path) -> None:
+    code = "import sys; from peer.storage.home import Home; Home(sys.argv[1]).lock('', '').__enter__()"
+    with Home(tmp_path).lock("run", "ann"):
+        done = subprocess.run([sys.executable, "-c", code, tmp_path], capture_output=True, text=True, check=False)
+    assert '__name__ == "__main__"' in done.stderr.splitlines()[-1]
