@@ -15,6 +15,7 @@ from peer.net.addresses import BOOTSTRAP_PORT, is_loopback, parse_multiaddr
 from peer.net.join_link import JoinLink
 from peer.net.link_scope import Scope, scope_of
 from peer.storage.home import HOME, RENEW_S, Home
+from peer.system.files import raise_file_limit
 from peer.system.signals import run_until_signal
 
 from .help import ADDRESSES, Command, examples, link_argument, option, settings
@@ -35,6 +36,7 @@ def command(**flags: Any) -> None:
     so that strangers cannot occupy it.
     """
     config = Config.load(flags, {"home": BOOTSTRAP_HOME, "port": BOOTSTRAP_PORT})
+    raise_file_limit()
     with suppress(KeyboardInterrupt):
         run_until_signal(_serve(config))
 

@@ -93,5 +93,9 @@ class Unreachable(PeerError):
     """Raised when a peer or the DHT does not respond."""
 
 
+class RelayBusy(Unreachable):
+    """Raised when a peer can be reached only through a relay that forwards nothing more at the moment."""
+
+
 class Cancelled(Exception):
     """Raised when a blocking operation is cancelled. The operation has no effect and can be retried."""

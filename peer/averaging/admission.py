@@ -40,6 +40,7 @@ MAX_SERVED_RATIO, RECENT_EXCHANGES = 3.0, 512
 """Among this many exchanges, an auxiliary peer gives a member at most this multiple of the median member's slices."""
 
 NO_BUDGET = Refusal("budget", "no bandwidth to spare; retry later")
+CROWDED = Refusal("busy", "the offered slices are in too many other exchanges; retry later")
 SUSPECTED = Refusal("suspected", "this peer and several members find each other's deltas harmful; try another peer")
 
 
@@ -165,7 +166,7 @@ class AuxiliaryAdmission(Admission):
         slices = [index for index in offer.slices if index in shareable]
         if slices := slices[: min(count, exchanges.slice_quota(partner, exchanges.accepted))]:
             self._served.append((partner, len(slices)))
-        return slices or BUSY
+        return slices or (BUSY if shareable.intersection(offer.slices) else CROWDED)
 
     def choose_one_bit(self, offer: Offer) -> bool:
         """Return whether to send more bits, which pays only while this peer has upload to spare."""

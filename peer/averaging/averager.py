@@ -21,7 +21,7 @@ from dataclasses import replace
 
 from cachetools import FIFOCache
 
-from peer.averaging.admission import Admission, AuxiliaryAdmission
+from peer.averaging.admission import CROWDED, Admission, AuxiliaryAdmission
 from peer.averaging.codec import ONE_BIT_RATIO
 from peer.averaging.delta import SlicedModel
 from peer.averaging.delta_queue import DeltaQueue
@@ -49,7 +49,7 @@ from peer.core.state import shapes_of
 from peer.core.summary import StateSummary
 from peer.core.token_count import partner_pull
 from peer.core.version import PROTOCOL
-from peer.errors import ProtocolError, Refusal, Unreachable
+from peer.errors import ProtocolError, Refusal, RelayBusy, Unreachable
 from peer.membership.member_list import MemberList
 from peer.monitoring.error_alarm import ErrorAlarm
 from peer.monitoring.event_log import EventLog
@@ -252,6 +252,9 @@ class Averager:
                 applied = await query_outcome(self._members, partner, exchange.exchange_id)
                 if applied is not None:
                     exchange.protocol.resolve(applied)
+        except RelayBusy as error:
+            self.scores.record_route(partner.peer_id, is_relayed=True)
+            exchange.declined = Refusal("busy", str(error))
         except Unreachable as error:
             exchange.mark_lost("unreachable", str(error))
         except ProtocolError as error:
@@ -271,6 +274,7 @@ class Averager:
         exchange_id = runtime.rng().randbytes(EXCHANGE_ID_BYTES)
         is_auxiliary = self._members.is_auxiliary(partner.peer_id)
         exchange = Exchange("initiator", partner.peer_id, exchange_id, is_auxiliary, record_expires_s=partner.expires_s)
+        exchange.is_inviting = not partner.is_dialed
         self._reserve(exchange, self._model.slice_bytes)
         self.pacer.record_offer(is_accepted=False)
         self._open.add(exchange)
@@ -281,6 +285,7 @@ class Averager:
 
         Slices are chosen only now, so that they are not blocked by a partner that is distant or unreachable.
         """
+        exchange.is_inviting = False
         exchange.is_relayed = is_relayed
         self.scores.record_route(exchange.partner, is_relayed)
         free = self._open.slices_for(exchange.partner)
@@ -357,6 +362,8 @@ class Averager:
         own = self._replica.summary
         slices = self._check(partner, offer, own) or self._admission.choose_slices(partner, offer)
         if isinstance(slices, Refusal):
+            if slices is CROWDED:  # An auxiliary peer has to grow heavier with the demand in order to meet it.
+                self._observer.sweeps.record(min(offer.max_slices, len(offer.slices)), runtime.monotonic())
             # Transient refusals and bans are counted by the initiator.
             if slices.reason not in (*PASSING, "banned"):
                 self._stats.declined(partner, slices)

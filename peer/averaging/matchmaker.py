@@ -26,10 +26,13 @@ from peer.system import runtime
 RELAYED_BITS_PER_S = 1e6
 """Maximum upload rate of the exchanges that a peer offers through relays, which are other volunteers' connections.
 
-These exchanges also run one at a time, because a relay accepts only two connections per peer.
+These exchanges also run one at a time.
 """
 
-LIMITED_SHARE, AMPLE_SHARE = 0.8, 0.1
+MAX_INVITATIONS = 2
+"""Number of partners behind NAT that a peer dials at once. More would only add to the queue of a slow relay."""
+
+LIMITED_SHARE, AMPLE_SHARE = 0.9, 0.1
 """Fraction of its upload that a peer spends on auxiliary peers, if its upload is the limit and if it is not.
 
 The remaining exchanges keep its scores of its neighbors current, and the gossip going in case an auxiliary peer fails.
@@ -106,7 +109,7 @@ class Matchmaker:
                 self._scores.reset_failures(member.peer_id)
 
     def _choose_among(self, members: Sequence[Member], own: StateSummary, max_lag: int) -> Member | Refusal:
-        checked = [(each, check_partner(own, each.summary)) for each in members if self._can_offer_to(each.peer_id)]
+        checked = [(each, check_partner(own, each.summary)) for each in members if self._can_offer_to(each)]
         refusals = [refusal for _, refusal in checked if refusal is not None]
         if refusals and len(refusals) == len(checked):
             return refusals[0]
@@ -149,8 +152,11 @@ class Matchmaker:
             for each in self.neighbors.select(list(live.values()), not self._members.knows_all, is_good)
         ]
 
-    def _can_offer_to(self, partner: str) -> bool:
+    def _can_offer_to(self, member: Member) -> bool:
         exchanges = self._exchanges
+        partner = member.peer_id
+        if not member.is_dialed and sum(each.is_inviting for each in exchanges) >= MAX_INVITATIONS:
+            return False
         if self._scores.is_relayed(partner):
             is_relay_busy = any(self._scores.is_relayed(each.partner) for each in exchanges)
             return runtime.monotonic() >= self._relay_free_s and not is_relay_busy

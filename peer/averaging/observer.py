@@ -47,7 +47,7 @@ class SwarmObserver:
         self._run = replica.run
         self._stats = stats
         self._pacer = pacer
-        self._advice = ". ".join(filter(None, ["" if self._run.exchange.non_iid else NON_IID_ADVICE, block_advice]))
+        self._block_advice = block_advice
         self.sweeps = SweepTimer(pacer.slices, runtime.monotonic())
 
     async def run(self, find_suspects: Callable[[], Collection[str]]) -> None:
@@ -96,7 +96,10 @@ class SwarmObserver:
                     and (claim or 0.0) > REPORTED_EXCESS * speed
                 ):
                     outliers.add(member.peer_id)
-        self._stats.report_distrusted({each.peer_id for each in self._members.live}, self._advice, outliers)
+        online = {each.peer_id for each in self._members.live}
+        may_differ = online & self._stats.trust.distrusted and not self._run.exchange.non_iid
+        advice = ". ".join(filter(None, [NON_IID_ADVICE if may_differ else "", self._block_advice]))
+        self._stats.report_distrusted(online, advice, outliers)
 
     def _check_contribution(self) -> None:
         """Raise an alarm if this peer trains too slowly to contribute or uploads too little for the model size."""

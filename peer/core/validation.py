@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import dataclass
 
@@ -57,6 +58,7 @@ class ValidationMonitor:
         self.best = best
         self.alarms = frozenset[str]()
         self._recent = deque([] if latest is None else [latest.loss], maxlen=3)
+        self._best_training_loss = math.nan  # the training loss at the time of `best`, if known
 
     def add(self, validation: Validation, training_loss: float) -> Validation:
         """Record a measurement and return the best measurement so far.
@@ -68,12 +70,15 @@ class ValidationMonitor:
         loss = validation.loss
         if self.best is None or self.best.dataset != validation.dataset or loss < self.best.loss:
             self.best = validation
+            self._best_training_loss = training_loss
         previous = self._recent[-1] if self._recent else loss
         self._recent.append(loss)
         if loss <= with_margin(self.best.loss, TOLERANCE):
             self.alarms = frozenset()
             return self.best
-        if training_loss < self.best.loss < self._recent[0] < previous < loss:
+        # Larger steps raise both losses, whereas overfitting lowers the training loss.
+        has_training_loss_risen = training_loss > self._best_training_loss
+        if training_loss < self.best.loss < self._recent[0] < previous < loss and not has_training_loss_risen:
             self.alarms |= {"overfitting"}
         if loss > with_margin(self.best.loss if training_loss >= self.best.loss else min(self._recent), SPIKE):
             self.alarms |= {"loss-spike"}

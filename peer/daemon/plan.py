@@ -95,7 +95,7 @@ class ProgressReporter:
             status: The peer's status according to the events that it has logged so far.
         """
         progress, self._steps = self._optimizer.progress, self._steps + 1
-        is_slow_cpu = progress.step_s > SLOW_STEP_S and self._is_cpu
+        is_slow_cpu = progress.step_s > SLOW_STEP_S and self._is_cpu and self._steps > 1  # The first also warms up.
         if self._optimizer.finished or not progress.step_s or (self._steps < SETTLED_STEPS and not is_slow_cpu):
             return
         own, others = progress.work_per_s, progress.others_per_s

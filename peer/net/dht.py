@@ -418,7 +418,7 @@ class Dht:
         pause_s, tries = self._retry_s, 0
         while True:
             node = self._node
-            if node is None or not await _wait_and_check(node, pause_s):
+            if node is None or not await self._wait_and_check(node, pause_s):
                 await self._stop_node()
                 try:
                     await self._start_node()
@@ -434,9 +434,20 @@ class Dht:
             # Keep retrying while any bootstrap node is disconnected, because it may belong to a separate partition of
             # the swarm.
             settled = self._node is not None and {each.key for each in self._bootstraps} <= self._node.neighbors
-            is_cut_off = self._node is not None and not self._node.neighbors and not self.is_server
-            tries = 0 if settled or is_cut_off else tries + 1
-            pause_s = MAX_RETRY_S if settled else min(2**tries * self._retry_s, MAX_RETRY_S)
+            tries = 0 if settled else tries + 1
+            pause_s = MAX_RETRY_S if settled else min(2 ** min(tries, 20) * self._retry_s, MAX_RETRY_S)
+
+    async def _wait_and_check(self, node: HivemindNode, pause_s: float) -> bool:
+        """Wait, and return whether the node still works.
+
+        An isolated node waits only briefly. If there is a single server, one late answer is enough to isolate it.
+        """
+        for _ in range(math.ceil(pause_s / self._retry_s)):
+            if await node.wait_for_exit(self._retry_s):
+                return False
+            if self.is_isolated:
+                break
+        return await node.neighbor_addresses(ANSWER_TIMEOUT_S) is not None
 
     async def _sync_clock_forever(self) -> None:
         """Periodically synchronize the clock with neighbors and save the addresses of new ones until cancelled.
@@ -475,18 +486,6 @@ class Dht:
             self._known = known
             with contextlib.suppress(OSError):
                 files.write_atomically(self._home / KNOWN_FILE, "".join(f"{line}\n" for line in known).encode("ascii"))
-
-
-async def _wait_and_check(node: HivemindNode, pause_s: float) -> bool:
-    """Wait, and return whether the node still works. The wait ends early if it loses its last neighbor."""
-    had_neighbors = False
-    for _ in range(ticks := math.ceil(pause_s / TICK_S)):
-        had_neighbors |= bool(node.neighbors)
-        if await node.wait_for_exit(pause_s / ticks):
-            return False
-        if had_neighbors and not node.neighbors:  # One late answer is enough for that if there is a single server.
-            break
-    return await node.neighbor_addresses(ANSWER_TIMEOUT_S) is not None
 
 
 async def _connect(node: HivemindNode, addresses: Iterable[Multiaddr]) -> bool:

@@ -204,7 +204,7 @@ class _GrpcStream:
 class OutboundStream(_GrpcStream):
     """The client end of a stream. This end owns the underlying connection.
 
-    If the stream ends cleanly, the connection is passed to `keep`. Otherwise, or without `keep`, it is closed.
+    If the stream ends cleanly, the connection is passed to `keep`. Otherwise, it is closed.
     """
 
     def __init__(
@@ -212,7 +212,7 @@ class OutboundStream(_GrpcStream):
         channel: Any,
         siblings: set[OutboundStream],
         limits: RateLimits,
-        keep: Callable[[Any], Awaitable[None]] | None = None,
+        keep: Callable[[Any], Awaitable[None]],
     ) -> None:
         super().__init__(channel.stream_stream(f"/{SERVICE}/{METHOD}")(), limits)
         self._channel = channel
@@ -241,7 +241,7 @@ class OutboundStream(_GrpcStream):
                     await asyncio.wait({self._reading})
                 while await call.read() is not _EOF:
                     pass
-            if self._keep is not None and self._channel is not None:
+            if self._channel is not None:
                 channel, self._channel = self._channel, None
                 await self._keep(channel)
         except (TimeoutError, *_FAILURES):
@@ -404,8 +404,8 @@ class GrpcTransport:
         """
         return await self.reuse(address) or await self.open(address, timeout_s, address)
 
-    async def open(self, address: str, timeout_s: float, name: str | None) -> OutboundStream:
-        """Like `dial`, but on a new connection. It is kept for `reuse` under `name`, or ends with the stream."""
+    async def open(self, address: str, timeout_s: float, name: str) -> OutboundStream:
+        """Like `dial`, but on a new connection. It is afterward kept for `reuse` under `name`."""
         return self._stream(await self.connect(address, timeout_s), name)
 
     async def reuse(self, name: str) -> OutboundStream | None:
@@ -413,8 +413,8 @@ class GrpcTransport:
         channel = await self._pool.take(name)
         return None if channel is None else self._stream(channel, name)
 
-    def _stream(self, channel: Any, name: str | None) -> OutboundStream:
-        return OutboundStream(channel, self._outbound, self._limits, partial(self._pool.put, name) if name else None)
+    def _stream(self, channel: Any, name: str) -> OutboundStream:
+        return OutboundStream(channel, self._outbound, self._limits, partial(self._pool.put, name))
 
     async def connect(self, address: str, timeout_s: float) -> Any:
         """Return a gRPC channel to "KEY@host:port" on a dedicated connection.

@@ -10,7 +10,8 @@ tried in order:
 - "relayed": The relay forwards all traffic between the peers.
 
 In all three cases, gRPC connects to a loopback port, from which the traffic is forwarded to the other peer's server.
-TLS and the layers above it work just as they do on a direct connection. A connection that needs no relay is reused.
+TLS and the layers above it work just as they do on a direct connection. Connections are reused, because each one
+costs the relay two handshakes.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from typing import Any, Literal
 
 from cachetools import TTLCache
 
-from peer.errors import Unreachable, printable
+from peer.errors import RelayBusy, Unreachable, printable
 from peer.identity import peer_id_of
 from peer.net.addresses import (
     LOOPBACK,
@@ -331,13 +332,15 @@ class NatTraversal:
             return await self._transport.dial(address, timeout_s)
         public_key, *_ = parse_peer(address)
         peer_id = peer_id_of(public_key)
-        if (stream := await self._transport.reuse(peer_id)) is not None:
-            return stream
+        names = {False: peer_id, True: f"{peer_id}, relayed"}
+        for is_relayed, name in names.items():
+            if (stream := await self._transport.reuse(name)) is not None:
+                stream.is_relayed = is_relayed
+                return stream
         try:
             async with asyncio.timeout(timeout_s):
                 pipe, route = await self._reach(peer_id, relay)
-                # An idle connection would occupy one of the relay's few slots.
-                name = None if route == "relayed" else peer_id
+                name = names[route == "relayed"]
                 stream = await self._transport.open(self._forward(public_key, pipe), timeout_s, name)
         except TimeoutError:
             raise Unreachable(f"no route to the peer was found within {timeout_s:g} s") from None
@@ -414,7 +417,7 @@ class NatTraversal:
                     return punched, "punched"
                 self._relay_only[peer_id] = None
             if connection.refusal:
-                raise Unreachable(f"hole punching has failed, and nothing can be relayed: {connection.refusal}")
+                raise RelayBusy(f"hole punching has failed, and nothing can be relayed: {connection.refusal}")
             keep = True
             return connection, "relayed"
         except PIPE_ERRORS as error:

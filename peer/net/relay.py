@@ -49,10 +49,13 @@ IDLE_TIMEOUT_S = 120.0
 """Idle time, in seconds, after which a relayed connection is closed."""
 
 MAX_REGISTERED = 256
-MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER = 16, 2
-"""Maximum number of relayed connections: `MAX_CONNECTIONS` in total, and `MAX_CONNECTIONS_PER_PEER` per peer."""
+MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER = 256, 24
+"""Maximum number of relayed connections: `MAX_CONNECTIONS` in total, and `MAX_CONNECTIONS_PER_PEER` per peer.
 
-MAX_CALLS_PER_PEER = 16
+A peer behind a symmetric NAT keeps one to each of its neighbors. Most of them are idle.
+"""
+
+MAX_CALLS_PER_PEER = 32
 """Maximum number of concurrent calls per peer."""
 
 MAX_BYTES_PER_PEER, BYTES_PERIOD_S = 4 << 30, 24 * 3600.0

@@ -25,14 +25,14 @@ from peer.optim.outer_rule import OUTER_STEPS_PER_LAG
 from peer.replica.replica import Replica, RoundStats, WeightDelta
 from peer.run import Run
 
-WEIGHT_RATIO, MIN_SHARE = 4.0, 1 / 8
+WEIGHT_RATIO, MIN_SHARE = 4.0, 1 / 4
 """An auxiliary peer weighs this multiple of the fastest member, or this fraction of all members if that is more.
 
 A larger swarm needs a heavier partner, because the number of exchanges that can be open on one slice without
 overshooting grows with the weight.
 """
 
-SWEEPS_PER_WEIGHT = 4.0
+SWEEPS_PER_WEIGHT = 3.0
 """Number of sweeps that an auxiliary peer has to complete during one of a member, for each member that it weighs."""
 
 LAG_SHARE = 1 / 3
@@ -48,7 +48,8 @@ def auxiliary_weight(total: float, largest: float, sweeps: float = math.inf) -> 
     Args:
         total: The sum of the members' work weights.
         largest: The largest of them.
-        sweeps: Number of sweeps that the auxiliary peer completes during one of a typical member.
+        sweeps: Number of sweeps that the auxiliary peer completes during one of a typical member, including those that
+            it would complete if it were heavier.
     """
     wanted = max(WEIGHT_RATIO * largest, MIN_SHARE * total)
     return bound_weight(min(wanted, largest * sweeps / SWEEPS_PER_WEIGHT, total - largest))

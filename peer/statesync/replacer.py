@@ -121,7 +121,9 @@ class StateReplacer:
         decision = decide_replacement(view, group, losses)
         if decision.action == "replace" and donor_loss is not None:
             self._check_anchor(state, with_margin(donor_loss, CLEAR_MARGIN), cancelled)
-        if decision.action == "replace" and losses is None and len(group.holders) == 1 and group.summary.round:
+        is_unconfirmed = losses is None and len(group.holders) == 1 and group.summary.round
+        is_open = not self.replica.clock.amendment.access.is_invitation_only
+        if decision.action == "replace" and is_unconfirmed and is_open:
             logger.warning(
                 "the model and the round of peer %s cannot be verified, and no other peer confirms them; if you do "
                 "not trust that peer, use an invitation-only run",

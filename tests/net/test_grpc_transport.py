@@ -258,7 +258,7 @@ async def test_a_connection_is_reused_after_a_clean_end_but_never_shared() -> No
     async with transport(serve) as server, transport() as client:
 
         async def talk(reuse: bool = True) -> OutboundStream:
-            stream = await (client.dial(server.address(), S) if reuse else client.open(server.address(), S, None))
+            stream = await (client.dial(server.address(), S) if reuse else client.open(server.address(), S, "other"))
             assert await ask(stream) == HELLO
             return stream
 

@@ -80,7 +80,7 @@ async def test_relayed_stream_is_end_to_end() -> None:
         assert await ask(stream, LARGE) == LARGE
         assert hub.relay.connections == 1
         assert hub.relay.relayed_bytes > 2 * LARGE.ByteSize()
-        await stream.close()
+        await stream.abort()
         async with asyncio.timeout(S):
             while hub.relay.connections:
                 await asyncio.sleep(0.01)
@@ -133,14 +133,14 @@ async def test_a_pause_ends_the_connections_that_are_being_relayed() -> None:
         await stream.close()
 
 
-@pytest.mark.parametrize("route", ["punched", "reversed"])
-async def test_a_connection_that_needs_no_relay_is_reused(monkeypatch: pytest.MonkeyPatch, route: str) -> None:
-    monkeypatch.setattr(nat_traversal, "PUNCH_TIMEOUT_S", S)
+@pytest.mark.parametrize("route", ["punched", "reversed", "relayed"])
+async def test_a_connection_is_reused(monkeypatch: pytest.MonkeyPatch, route: str) -> None:
+    monkeypatch.setattr(nat_traversal, "PUNCH_TIMEOUT_S", S if route == "punched" else 0.0)
     async with node() as hub, node() as ann, node() as ben, registered(ben, hub) as address:
         ann.traversal.own_addresses = (ann.address,) if route == "reversed" else ()
         for _ in range(3):
             stream = await ann.traversal.dial(address, S)
-            assert await ask(stream) == HELLO
+            assert await ask(stream) == HELLO and stream.is_relayed == (route == "relayed")
             await stream.close()
             monkeypatch.setattr(hub.relay, "deliver", lambda *_: "unknown")  # Further invitations would fail.
 
