@@ -16,11 +16,13 @@ from peer.simulation.config import Grid
 from peer.simulation.network_model import Links
 from tests.support import browser, fork_server
 from tests.support.markdown import rows
+from tests.support.nat_topology import missing_requirement
 from tests.support.process_swarm import DEADLINE_S
 
 ROOT = Path(__file__).parents[1]
 COMMANDS = (
     "ablation",
+    "auxiliary",
     "data",
     "exchange",
     "finetune",
@@ -31,7 +33,9 @@ COMMANDS = (
     "memory",
     "poison",
     "reach",
+    "rehearsal",
     "scale",
+    "small_file",
     "soak",
     "stall",
     "state",
@@ -159,6 +163,15 @@ def test_corrupted_input_is_refused_or_accepted() -> None:
     (row,) = json.loads(ended.stdout)["rows"]
     assert row["inputs"] == row["refused"] + row["accepted"] >= 500
     assert row["refused"] > 0 and row["accepted"] > 0
+
+
+@pytest.mark.serial
+@pytest.mark.parametrize("public_node", [(), ("--auxiliary",)], ids=["bootstrap", "auxiliary"])
+def test_a_short_rehearsal_ends_on_one_model_without_an_alarm(public_node: tuple[str, ...]) -> None:
+    if missing := missing_requirement():
+        pytest.skip(missing)
+    ended = run("rehearsal", "--peers", "9", "--minutes", "5", *public_node)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
 @pytest.mark.realtime

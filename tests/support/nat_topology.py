@@ -86,10 +86,10 @@ def missing_requirement() -> str:
 class Node:
     """A host or router: a network namespace and its processes. `address` is its external address."""
 
-    def __init__(self) -> None:
+    def __init__(self, namespace: str | None = None) -> None:
         self.address = ""
         self.router: Node | None = None
-        self._namespace = NetworkNamespace()
+        self._namespace = NetworkNamespace(namespace)
         self._processes: list[subprocess.Popen[Any]] = []
         self.run("ip link set lo up")
 
@@ -186,25 +186,31 @@ class NatTopology:
         return address
 
     def _add_router(self, host: Node, nat: Nat) -> None:
-        router = host.router = self._node()
+        router = self._node()
         self.attach(router)
-        host.address = router.address
-        _forward(router)
-        router.run(
-            f"ip link add {LAN} type veth peer name {LAN} netns {host.path}",
-            f"ip link set {LAN} up",
-            f"ip addr add {ROUTER_ADDRESS}/24 dev {LAN}",
-        )
-        host.run(
-            f"ip link set {LAN} up",
-            f"ip addr add {HOST_ADDRESS}/24 dev {LAN}",
-            f"ip route add default via {ROUTER_ADDRESS}",
-        )
-        router.run("nft -f -", stdin=_nat_rules(nat))
+        put_behind(router, host, nat)
 
     def _node(self) -> Node:
         self._nodes.append(Node())
         return self._nodes[-1]
+
+
+def put_behind(router: Node, host: Node, nat: Nat) -> None:
+    """Connect a host to the internet through a router that has the device `WAN`."""
+    host.router = router
+    host.address = router.address
+    _forward(router)
+    router.run(
+        f"ip link add {LAN} type veth peer name {LAN} netns {host.path}",
+        f"ip link set {LAN} up",
+        f"ip addr add {ROUTER_ADDRESS}/24 dev {LAN}",
+    )
+    host.run(
+        f"ip link set {LAN} up",
+        f"ip addr add {HOST_ADDRESS}/24 dev {LAN}",
+        f"ip route add default via {ROUTER_ADDRESS}",
+    )
+    router.run("nft -f -", stdin=_nat_rules(nat))
 
 
 def start_miniupnpd(router: Node, folder: Path) -> None:

@@ -15,13 +15,15 @@ _libc = ctypes.CDLL(None, use_errno=True)
 class NetworkNamespace:
     """A new namespace with all devices down, freed after `close` once its last process exits. Raises OSError.
 
-    `descriptor` is a file descriptor through which other processes can enter it.
+    `descriptor` is a file descriptor through which other processes can enter it. With `path`, an existing namespace is
+    opened instead.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, path: str | None = None) -> None:
         with _restored():
-            _call(_libc.unshare, _CLONE_NEWNET)
-            self.descriptor = os.open(_CURRENT, os.O_RDONLY)
+            if path is None:
+                _call(_libc.unshare, _CLONE_NEWNET)
+            self.descriptor = os.open(path or _CURRENT, os.O_RDONLY)
 
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:

@@ -27,8 +27,9 @@ class Line:
 
 @dataclass(frozen=True)
 class Lines:
-    """The connections of all hosts, the MTU, and the seed for packet loss."""
+    """The connections of all hosts, the MTU, the seed for packet loss, and the address of the first host."""
 
     hosts: tuple[Line, ...]
     mtu: int = 1500
     seed: int = 0
+    first_address: str = "10.77.0.1"

@@ -23,7 +23,6 @@ from tests.wan.host import Host, kill_all
 from tests.wan.lines import Line, Lines
 from tests.wan.relay import Relay
 
-FIRST = IPv4Address("10.77.0.1")
 PAUSE_S = 0.0005
 """Sleep after each pass, so that packets are batched. This is also the maximum added delay."""
 
@@ -35,7 +34,7 @@ class Router:
     """Hosts, and the packets between them."""
 
     def __init__(self, lines: Lines) -> None:
-        self.addresses = [FIRST + n for n in range(len(lines.hosts))]
+        self.addresses = [IPv4Address(lines.first_address) + n for n in range(len(lines.hosts))]
         self.hosts = [Host(str(address), lines.mtu) for address in self.addresses]
         self._largest_bytes = lines.mtu
         self._relay = Relay(lines)
@@ -66,7 +65,7 @@ class Router:
         with contextlib.suppress(BlockingIOError):
             for _ in range(BURST):
                 packet = os.read(tun, self._largest_bytes)
-                target = int.from_bytes(packet[16:20], "big") - int(FIRST)
+                target = int.from_bytes(packet[16:20], "big") - int(self.addresses[0])
                 if 0 <= target < len(self.hosts):
                     self._relay.send(now_s, source, target, packet)
 

@@ -71,6 +71,10 @@ class Wan:
         address: str = self._addresses[host]
         return address
 
+    def namespace(self, host: int) -> str:
+        """Return the path of a host's network namespace."""
+        return str(self._namespaces[host])
+
     def popen(self, host: int, command: Sequence[str | Path], **options: Any) -> subprocess.Popen[Any]:
         """Start a command on a host with the options of `subprocess.Popen`; the pid is the command's own."""
         enter = ["nsenter", f"--net={self._namespaces[host]}", "--", *command]
