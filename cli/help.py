@@ -96,7 +96,7 @@ SETTINGS = {
     "Network": {
         "--bootstrap MULTIADDR": "Address of any node in the swarm. May be repeated.",
         "--port N": "Listen on the TCP ports N and N+1. If possible, forward them on your router; peers can join "
-        "through this machine only if both are open.  [default: any free ports]",
+        "through this machine only if both are open.",
         "--listen IP": "Local address to listen on.  [default: all]",
         "--announce HOST[:PORT]": "Public address of this machine, if it cannot be detected.",
         "--port-mapping/--no-port-mapping": "Ask the router to forward a port (UPnP) if necessary.  [default: on]",

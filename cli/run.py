@@ -235,7 +235,7 @@ def _choose_addresses(home: Home, configured: Sequence[str], connected: Sequence
             "or repeat this command when other peers are connected."
         )
     addresses = list(dict.fromkeys([*configured[:1], *own, *configured[1:], *others]))[:MAX_BOOTSTRAPS]
-    click.echo(f"Such a link {describe_scope(addresses)}.")
+    click.echo(f"Each new link {describe_scope(addresses)}.")
     return addresses
 
 
@@ -259,7 +259,7 @@ def appoint(address: str, start_over: bool, **flags: Any) -> None:
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
         access, name, link = invitations.appoint(old.access, run, home, host, port or BOOTSTRAP_PORT)
-        click.echo(f"Its name is '{name}'. Links that you share from now on lead to it.")
+        click.echo(f"Appointing {host} under the name '{name}'. Links that you share from now on lead to it.")
         lines.append(f"peer auxiliary {link}")
         return replace(old, access=access)
 
@@ -274,7 +274,7 @@ def appoint(address: str, start_over: bool, **flags: Any) -> None:
 @_start_over
 @_options
 def revoke(names: tuple[str, ...], start_over: bool, **flags: Any) -> None:
-    """Revoke the invitations of members. Their peers stop training within a minute."""
+    """Revoke the invitations of members. Their peers leave the swarm within a minute."""
     from peer.membership.organizer import with_blocked
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:

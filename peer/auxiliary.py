@@ -88,6 +88,8 @@ async def listen(link: JoinLink, config: SwarmConfig, home: Home) -> AsyncIterat
             "this link does not appoint an auxiliary peer; ask the organizer to run: peer run appoint HOST"
         )
     home.create()
+    if home.shapes.exists() and not home.is_running and (holder := home.holder()) and holder.run_id == link.run_id:
+        home.identity_key.unlink(missing_ok=True)  # This server may have been appointed anew, with another key.
     if not home.identity_key.exists():
         identity.save(home.identity_key)
     elif Identity.load(home.path).peer_id != identity.peer_id:

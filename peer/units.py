@@ -118,7 +118,7 @@ def size(count: float) -> str:
     """Format a byte count with a unit and one decimal place, such as "1.5 MB"."""
     if count < 1e3:
         return f"{count:.0f} B"
-    factor, unit = (1e9, "GB") if count >= 1e9 else (1e6, "MB") if count >= 1e6 else (1e3, "kB")
+    factor, unit = next(each for each in ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB")) if not count < each[0])
     return f"{count / factor:.1f} {unit}"
 
 

@@ -83,6 +83,8 @@ class AccessList:
 
     def check(self, peer_id: str) -> Refusal | None:
         """Return a refusal if the list excludes a peer, or None otherwise."""
+        if peer_id in self.blocked and peer_id in self.auxiliaries:
+            return Refusal("blocked", "the organizer has dismissed this auxiliary peer, so it can be shut down")
         if peer_id in self.blocked and peer_id in self.invited:
             return Refusal("blocked", "the organizer has revoked this invitation; ask for a new one")
         if peer_id in self.blocked:

@@ -23,6 +23,7 @@ from peer.net.base import Network
 from peer.net.join_link import JoinLink
 from peer.storage.home import Home
 from peer.system.files import raise_file_limit
+from peer.system.progress import activity
 from peer.system.runtime import run_in_thread
 from peer.system.signals import on_shutdown_signal
 from peer.system.subprocesses import core_count, running_peer
@@ -78,6 +79,7 @@ async def _mix_until(stopped: asyncio.Event, swarm: Swarm) -> None:
     stopping.add_done_callback(lambda _: swarm.stop())
     try:
         async with swarm:
-            await run_in_thread("mixing", lambda: mix(swarm, JOBS_PER_CORE * core_count()))
+            with activity(""):  # It is idle while no member trains.
+                await run_in_thread("mixing", lambda: mix(swarm, JOBS_PER_CORE * core_count()))
     finally:
         stopping.cancel()

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from peer.averaging.codec import ONE_BIT_RATIO
 from peer.averaging.delta import SlicedModel
 from peer.averaging.matchmaker import LIMITED_SHARE
-from peer.averaging.pacing import BandwidthBudget
+from peer.averaging.pacing import SERVER_BITS_PER_S, BandwidthBudget
 from peer.core.forecast import Forecast, Machine, estimate_speedup, run_seconds, with_auxiliary
 from peer.core.state import shapes_of
 from peer.errors import ConfigError
@@ -23,7 +23,7 @@ RECOMMENDED_SWEEPS = 900
 
 MIN_AUXILIARY_GAIN = 1.05
 
-WEIGHTS_PER_CORE_S = 15e6
+WEIGHTS_PER_CORE_S = 16e6
 """Number of weights that one core of an auxiliary peer averages per second, as measured by benchmarks/auxiliary.py."""
 
 
@@ -47,10 +47,11 @@ class AuxiliaryPlan:
         sent_bits_per_s = ONE_BIT_RATIO * self.received_bits_per_s
         daily_bytes = (sent_bits_per_s + self.received_bits_per_s) / 8 * 86_400
         cores = math.ceil(self.received_bits_per_s / WEIGHTS_PER_CORE_S)
+        limit = "; raise its --max-upload, or appoint several" if sent_bits_per_s > SERVER_BITS_PER_S else ""
         return (
             f"an auxiliary peer (peer run appoint) would raise that to {self.speedup:.1f}, on a server with "
             f"{counted(cores, 'core')}, {rate(sent_bits_per_s)} of upload and {size(round(daily_bytes))} of "
-            "traffic per day"
+            f"traffic per day{limit}"
         )
 
 

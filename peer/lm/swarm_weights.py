@@ -30,7 +30,7 @@ from peer.statesync.state_file import StateFile, file_bytes
 from peer.statesync.transfer import FRAGMENT_BYTES, SLOW_TIMEOUT_S
 from peer.system import files, runtime
 from peer.system.progress import activity
-from peer.units import counted, size
+from peer.units import counted, duration, size
 
 logger = logging.getLogger(__name__)
 
@@ -235,6 +235,7 @@ class WeightsFetcher:
             Unreachable: If most peers are not at the generation of the latest rollback. Choosing among the others would
                 favor a peer that falsely reports this generation.
         """
+        has_waited = False
         while len(self._failures) < MAX_FAILURES:
             live = await self._members.refresh()
             if not live and not self._asked:
@@ -244,10 +245,13 @@ class WeightsFetcher:
             unasked = [member for member in current if member.peer_id not in self._asked]
             if unasked and not is_rolling_back:
                 return runtime.rng().choice(unasked)
-            if runtime.monotonic() >= self._search_end_s:
+            if (left_s := self._search_end_s - runtime.monotonic()) <= 0:
                 if is_rolling_back:
                     raise Unreachable("most peers have not applied the latest rollback; try again in a few minutes")
                 break
+            if self._asked and not has_waited:
+                logger.info("waiting up to %s for another peer to compare with", duration(left_s))
+            has_waited = True
             await asyncio.sleep(POLL_S)
         return None
 

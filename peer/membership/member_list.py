@@ -363,7 +363,8 @@ class MemberList:
     def _update_credits(self, records: Sequence[Member]) -> None:
         summaries = [each.summary for each in (self._own, *self.live)]
         if counts := [each.tokens for each in summaries if each.weights == "trained" and each.tokens]:
-            self.credits = update_credits(self.credits, self.amendment.access.members, records, median_low(counts))
+            names = {key: name for key, name in self.amendment.access.members.items() if not self.is_auxiliary(key)}
+            self.credits = update_credits(self.credits, names, records, median_low(counts))
 
     def _may_vote(self, peer_id: str) -> bool:
         return self.check_access(peer_id) is None and not self.is_auxiliary(peer_id)

@@ -296,6 +296,7 @@ class Activity(Event):
     downloaded: fraction of the state that has arrived, in steps of 0.01, or null unless the peer is downloading it
     readers: number of peers that are downloading this peer's state
     served_bytes: bytes sent in downloads of this peer's state that have ended since the daemon started
+    auxiliaries: number of live auxiliary peers, which `peers` does not include
     is_one_model: whether the peer serves a final model that most peers were measured to hold
     """
 
@@ -305,6 +306,7 @@ class Activity(Event):
     downloaded: float | None = None
     readers: int = 0
     served_bytes: int = 0
+    auxiliaries: int = 0
     is_one_model: bool = False
 
 

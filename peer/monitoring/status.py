@@ -178,6 +178,7 @@ class Status:
     served_bytes: int = 0
 
     peers: int = 0
+    auxiliaries: int = 0
     exchanges: int = 0
     declined: int = 0
     failed: int = 0
@@ -262,6 +263,7 @@ def update(status: Status, record: EventRecord) -> Status:
             _set_activity(status, record["phase"], record["peers"], record["time"])
             status.downloaded = record["downloaded"]
             status.readers = record["readers"]
+            status.auxiliaries = record.get("auxiliaries", 0)
             status.served_bytes = record["served_bytes"]
         case "skip":
             _add_skip(status, record)

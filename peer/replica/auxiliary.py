@@ -86,6 +86,11 @@ class AuxiliaryReplica(Replica):
         return self._work_weight
 
     @property
+    def work_share(self) -> float:
+        """Always 0."""
+        return 0.0
+
+    @property
     def claims(self) -> Claims:
         """The statistics that this peer publishes."""
         return Claims(tokens_per_s=0.0, state=self.summary)

@@ -112,6 +112,7 @@ class HealthMonitor:
                 downloaded=components.sync.fetcher.downloaded,
                 readers=len(set(components.state_server.readers)),
                 served_bytes=components.state_server.served_bytes,
+                auxiliaries=0 if phase is Phase.STARTING else len(self._members.auxiliaries),
                 is_one_model=phase is Phase.SERVING and components.ending.is_confirmed,
             )
         self._since_logged_s += interval_s

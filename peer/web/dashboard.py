@@ -159,7 +159,8 @@ def _training_lines(status: Status) -> Iterator[tuple[str, str]]:
         yield "speed" if status.state in TRAINING_STATES else "last speed", speed
     if status.state in TRAINING_STATES:
         share = f"; this peer did {percent(status.work_share)} of the last round's work" if status.work_share else ""
-        yield "swarm", other_peers(status.peers) + share
+        servers = f" and {counted(status.auxiliaries, 'auxiliary peer')}" if status.auxiliaries else ""
+        yield "swarm", other_peers(status.peers) + servers + share
     if status.forecast:
         yield "forecast", f"{status.forecast}{status.forecast.advice}"
     if status.bad_rows:
