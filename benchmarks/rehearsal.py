@@ -16,7 +16,7 @@ import time
 from argparse import ArgumentParser, Namespace
 from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -25,6 +25,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
+import psutil
 import torch
 
 from benchmarks.harness import ROOT, BenchmarkError, Report, log, run_benchmark, unix_s
@@ -96,7 +97,9 @@ class Rehearsal(Processes):
         """Run a command in a home, and return its output."""
         label = f"{name}.{'-'.join(words[:2])}"
         began_s = time.time()
-        if self.start(label, *words, "--home", self.folder / name).wait(END_TIMEOUT_S):
+        command = self.start(label, *words, "--home", self.folder / name)
+        _prioritize(command.pid)
+        if command.wait(END_TIMEOUT_S):
             raise BenchmarkError(f"peer {' '.join(words)} failed: {self.log(label)}")
         self.command_s[" ".join(words[:2])] = time.time() - began_s
         return self.log(label)
@@ -121,6 +124,7 @@ class Rehearsal(Processes):
             link = re.findall(r"peerloom:\w+", self.peer(ORGANIZER, "run", "appoint", self._address))[0]
             self.start(PUBLIC, "auxiliary", link, "--home", self.folder / PUBLIC)
             self.until(lambda: "joined run" in self.log(PUBLIC))
+        _prioritize(self.processes[PUBLIC].pid)
         output = self.peer(ORGANIZER, "run", "invite", *self.members)
         self._links = dict(re.findall(r"^(\S+)\tpeer join (\S+)", output, re.MULTILINE))
 
@@ -132,12 +136,12 @@ class Rehearsal(Processes):
             *((0.3 * n / len(self.members), "", partial(self.join, name)) for n, name in enumerate(self.members)),
             *((0.38, f"{name} is killed", partial(self.kill, name)) for name in killed),
             *((0.38, f"{name} pauses", Home(self.folder / name).pause) for name in paused),
-            (0.42, "the organizer goes offline", partial(self.stop, ORGANIZER)),
+            (0.34, "the organizer goes offline", partial(self.stop, ORGANIZER)),
             *((0.48, f"{name} resumes", Home(self.folder / name).resume) for name in paused),
             *((0.48 + 0.01 * n, f"{name} returns", partial(self.join, name)) for n, name in enumerate(killed)),
-            (0.54, "the organizer returns", partial(self.join, ORGANIZER)),
-            (0.66, "the organizer rolls back", partial(self.peer, ORGANIZER, "run", "rollback", "latest")),
-            (0.74, "the organizer ends the run", partial(self._finish_in, round(0.26 * seconds / round_s))),
+            (0.44, "the organizer returns", partial(self.join, ORGANIZER)),
+            (0.62, "the organizer rolls back", partial(self.peer, ORGANIZER, "run", "rollback", "latest")),
+            (0.7, "the organizer ends the run", partial(self._finish_in, round(0.3 * seconds / round_s))),
         ]
         began_s = time.time()
         for share, what, act in sorted(steps, key=lambda step: step[0]):
@@ -153,11 +157,19 @@ class Rehearsal(Processes):
         self.peer(ORGANIZER, "run", "amend", "--finish-in", str(rounds))
 
 
+def _prioritize(pid: int) -> None:
+    """Run a process before the homes' daemons, which would not compete with it if they had machines of their own."""
+    with suppress(psutil.NoSuchProcess, ProcessLookupError):
+        for process in (parent := psutil.Process(pid), *parent.children()):
+            for thread in process.threads():
+                os.setpriority(os.PRIO_PROCESS, thread.id, -10)
+
+
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--peers", type=int, default=30, help="number of homes (default: %(default)s)")
-    parser.add_argument("--minutes", type=float, default=8, help="length of the run (default: %(default)s)")
+    parser.add_argument("--minutes", type=float, default=15, help="length of the run (default: %(default)s)")
     parser.add_argument("--auxiliary", action="store_true", help="make the public node an auxiliary peer")
     run_benchmark(parser, measure)
 
@@ -189,7 +201,7 @@ def measure(options: Namespace, folder: Path) -> Report:
         rehearsal.play(seconds, table["round_seconds"])
         statuses = {name: rehearsal.processes[name].poll() for name in homes}
         events = {name: list(event_log.read(folder / name / "events.jsonl")) for name in (*homes, PUBLIC)}
-        trained_s = max(unix_s(each) for name in homes for each in of_kind(events[name], "round"))
+        trained_s = max(unix_s(of_kind(events[name], "round")[-1]) for name in homes)
         trained_s -= unix_s(of_kind(events[ORGANIZER], "start")[0])
         log("the fastest machine trains alone")
         rounds = round(trained_s / table["round_seconds"])

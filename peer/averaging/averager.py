@@ -274,7 +274,6 @@ class Averager:
         exchange_id = runtime.rng().randbytes(EXCHANGE_ID_BYTES)
         is_auxiliary = self._members.is_auxiliary(partner.peer_id)
         exchange = Exchange("initiator", partner.peer_id, exchange_id, is_auxiliary, record_expires_s=partner.expires_s)
-        exchange.is_inviting = not partner.is_dialed
         self._reserve(exchange, self._model.slice_bytes)
         self.pacer.record_offer(is_accepted=False)
         self._open.add(exchange)
@@ -285,7 +284,6 @@ class Averager:
 
         Slices are chosen only now, so that they are not blocked by a partner that is distant or unreachable.
         """
-        exchange.is_inviting = False
         exchange.is_relayed = is_relayed
         self.scores.record_route(exchange.partner, is_relayed)
         free = self._open.slices_for(exchange.partner)

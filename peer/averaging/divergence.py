@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 
 from peer.averaging.partner_median import PartnerMedian
+from peer.averaging.slices import MAX_SLICES
 
 
 def estimate_divergence(distance: float, fraction: float, model_norm: float) -> float:
@@ -28,8 +29,11 @@ def estimate_divergence(distance: float, fraction: float, model_norm: float) -> 
     return distance / math.sqrt(2 * fraction) / model_norm if model_norm else 0.0
 
 
-MIN_EXCHANGES = 4
-"""Number of consecutive exchanges for which the median must be beyond a threshold to raise or clear the alarm."""
+MIN_SLICES = 5 * MAX_SLICES
+"""Number of slices that must have been exchanged beyond a threshold to raise or clear the alarm.
+
+A peer that returns with an old model needs about three sweeps to catch up, which is no reason for an alarm.
+"""
 
 ALARM_ON = 0.4
 """Divergence above which the alarm is raised. See docs/algorithms.md for the measurements."""
@@ -48,29 +52,33 @@ class DivergenceMonitor:
     def __init__(self) -> None:
         self.warning: str | None = None
         self._divergences = PartnerMedian()
-        self._exchanges_beyond = 0
+        self._slices_beyond = 0
 
     @property
     def median(self) -> float | None:
         """The median divergence from recent partners, or None if no divergence has been recorded."""
         return self._divergences.value
 
-    def add(self, partner: str, divergence: float) -> bool:
-        """Record an exchange's divergence, and return whether the alarm state changed."""
+    def add(self, partner: str, divergence: float, slices: int) -> bool:
+        """Record the divergence of an exchange of that many slices, and return whether the alarm state changed."""
         self._divergences.add(partner, divergence)
         median = self.median or 0.0
-        is_beyond = median < ALARM_OFF if self.warning else median > ALARM_ON
-        self._exchanges_beyond = self._exchanges_beyond + 1 if is_beyond else 0
-        if self._exchanges_beyond < MIN_EXCHANGES:
+        if not self._is_beyond(median):
+            self._slices_beyond = 0
+        elif self._is_beyond(divergence):  # The median lags behind.
+            self._slices_beyond += slices
+        if self._slices_beyond < MIN_SLICES:
             return False
-        self._exchanges_beyond = 0
+        self._slices_beyond = 0
         self.warning = None if self.warning else _advice(median)
         return True
+
+    def _is_beyond(self, divergence: float) -> bool:
+        return divergence < ALARM_OFF if self.warning else divergence > ALARM_ON
 
 
 def _advice(divergence: float) -> str:
     return (
         f"the peers' weights have diverged by {divergence:.0%}, so the swarm may train worse than one peer alone. "
-        "This is common for a few rounds after a peer has joined. If it lasts, check 'upload' and 'exchanges' in peer "
-        "status, and raise the limit that it names"
+        "Check 'upload' and 'exchanges' in peer status, and raise the limit that it names"
     )

@@ -24,7 +24,6 @@ class Exchange:
     Attributes:
         role: "initiator" if this peer offered the exchange, otherwise "responder".
         is_auxiliary: Whether the partner is an auxiliary peer.
-        is_inviting: Whether this peer is still waiting for a connection to a partner behind NAT.
         is_relayed: Whether the stream passes through a relay, or None if this peer is the responder.
         slices: The slices that no other exchange may use: at first the offered ones, then the agreed ones.
         sweeps: Fraction of the model that the agreed slices contain.
@@ -49,7 +48,6 @@ class Exchange:
     partner: str
     exchange_id: bytes
     is_auxiliary: bool = False
-    is_inviting: bool = False
     is_relayed: bool | None = None
     slices: Sequence[int] = ()
     sweeps: float = 0.0

@@ -29,9 +29,6 @@ RELAYED_BITS_PER_S = 1e6
 These exchanges also run one at a time.
 """
 
-MAX_INVITATIONS = 2
-"""Number of partners behind NAT that a peer dials at once. More would only add to the queue of a slow relay."""
-
 LIMITED_SHARE, AMPLE_SHARE = 0.9, 0.1
 """Fraction of its upload that a peer spends on auxiliary peers, if its upload is the limit and if it is not.
 
@@ -155,8 +152,6 @@ class Matchmaker:
     def _can_offer_to(self, member: Member) -> bool:
         exchanges = self._exchanges
         partner = member.peer_id
-        if not member.is_dialed and sum(each.is_inviting for each in exchanges) >= MAX_INVITATIONS:
-            return False
         if self._scores.is_relayed(partner):
             is_relay_busy = any(self._scores.is_relayed(each.partner) for each in exchanges)
             return runtime.monotonic() >= self._relay_free_s and not is_relay_busy

@@ -80,7 +80,8 @@ class SwarmObserver:
             replica.queue.send("mixing", partial(replica.observe_mixing, sweep_s, self._stats.divergence.median))
 
     def _check_partners(self) -> None:
-        live = self._members.trainers
+        # Those who have finished report no speed, next to which any speed would look excessive.
+        live = [each for each in self._members.trainers if each.claims.tokens_per_s != 0]
         outliers: set[str] = set()
         # A peer can overstate its speed in its record, which spends the budget, or in its work weight.
         for own, claims in (

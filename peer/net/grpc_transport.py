@@ -65,8 +65,8 @@ On a thin uplink, minutes pass between two offers to the same neighbor. Some rou
 REUSE_S = 0.75 * IDLE_S
 """Time for which a client reuses an idle connection. After that, the server might be about to close it."""
 
-MAX_IDLE_CONNECTIONS = 16
-"""Number of idle connections that a client keeps, which is enough for all of its neighbors."""
+MAX_IDLE_CONNECTIONS = 48
+"""Number of idle connections that a client keeps, which is enough for its neighbors, voters and witnesses."""
 
 LINGER_S = 2.0
 """Time, in seconds, to wait for sent messages to be delivered when a stream is closed."""
@@ -402,11 +402,11 @@ class GrpcTransport:
         Raises:
             Unreachable: If the peer does not respond or has the wrong key.
         """
-        return await self.reuse(address) or await self.open(address, timeout_s, address)
+        return await self.reuse(address) or self._stream(await self.connect(address, timeout_s), address)
 
-    async def open(self, address: str, timeout_s: float, name: str) -> OutboundStream:
-        """Like `dial`, but on a new connection. It is afterward kept for `reuse` under `name`."""
-        return self._stream(await self.connect(address, timeout_s), name)
+    async def keep(self, name: str, channel: Any) -> None:
+        """Keep a result of `connect` for `reuse`."""
+        await self._pool.put(name, channel)
 
     async def reuse(self, name: str) -> OutboundStream | None:
         """Open a stream on an idle connection, or return None if none has been kept under this name."""
@@ -414,7 +414,7 @@ class GrpcTransport:
         return None if channel is None else self._stream(channel, name)
 
     def _stream(self, channel: Any, name: str) -> OutboundStream:
-        return OutboundStream(channel, self._outbound, self._limits, partial(self._pool.put, name))
+        return OutboundStream(channel, self._outbound, self._limits, partial(self.keep, name))
 
     async def connect(self, address: str, timeout_s: float) -> Any:
         """Return a gRPC channel to "KEY@host:port" on a dedicated connection.

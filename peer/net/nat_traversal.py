@@ -53,6 +53,7 @@ Route = Literal["direct", "reversed", "punched", "relayed"]
 logger = logging.getLogger(__name__)
 
 ANSWER_TIMEOUT_S = 10.0
+ROUTE_TIMEOUT_S = 30.0
 PUNCH_TIMEOUT_S = 2.5
 LINGER_S = 2.0
 CHOSEN = b"+"
@@ -62,11 +63,13 @@ MAX_ATTEMPTS = 32
 A limit is needed because any host can connect to the port.
 """
 
+MAX_INVITATIONS = 4
+"""Number of peers behind NAT that a peer invites at once. When a swarm votes, all of its peers turn to one relay."""
 
 RELAY_ONLY_S = 600.0
 """Time to wait after a failed hole punching attempt before trying again with the same peer, in seconds."""
 
-MAX_ANSWERS = 64
+MAX_ANSWERS = 128
 """Maximum number of connections that a peer has been invited to. Each inviting peer may keep idle ones for reuse."""
 
 
@@ -318,11 +321,15 @@ class NatTraversal:
         self.own_addresses: tuple[str, ...] = ()
         self._transport, self._relay = transport, relay
         self._tasks: set[asyncio.Task[None]] = set()
+        self._invitations = asyncio.Semaphore(MAX_INVITATIONS)
         self._answers = asyncio.Semaphore(MAX_ANSWERS)
         self._relay_only: TTLCache[str, None] = TTLCache(REMEMBERED_PEERS, RELAY_ONLY_S)
 
     async def dial(self, address: str, timeout_s: float) -> OutboundStream:
         """Open a stream to a direct ("KEY@host:port") or relayed ("KEY@host:port/RELAY KEY") address.
+
+        A connection through a relay is completed even if the timeout expires, and is then kept for the next call. A
+        relay that is overloaded would otherwise work only on connections that nobody waits for any more.
 
         Raises:
             Unreachable: If no connection to the peer can be established within the timeout.
@@ -331,23 +338,18 @@ class NatTraversal:
         if relay is None:
             return await self._transport.dial(address, timeout_s)
         public_key, *_ = parse_peer(address)
-        peer_id = peer_id_of(public_key)
-        names = {False: peer_id, True: f"{peer_id}, relayed"}
-        for is_relayed, name in names.items():
-            if (stream := await self._transport.reuse(name)) is not None:
-                stream.is_relayed = is_relayed
-                return stream
         try:
             async with asyncio.timeout(timeout_s):
-                pipe, route = await self._reach(peer_id, relay)
-                name = names[route == "relayed"]
-                stream = await self._transport.open(self._forward(public_key, pipe), timeout_s, name)
+                while (stream := await self._reuse(peer_id_of(public_key))) is None:
+                    await self._invitations.acquire()
+                    connecting = asyncio.create_task(self._connect(public_key, relay))
+                    connecting.add_done_callback(lambda _: self._invitations.release())
+                    self._track_task(connecting)
+                    await asyncio.wait({connecting})
+                    if error := Unreachable("the network is closed") if connecting.cancelled() else connecting.result():
+                        raise error
         except TimeoutError:
             raise Unreachable(f"no route to the peer was found within {timeout_s:g} s") from None
-        except OSError as error:
-            raise Unreachable(f"this machine cannot open a connection: {error.strerror}") from error
-        stream.is_relayed = route == "relayed"
-        logger.debug("connected to %s: %s", peer_id[:8], route)
         return stream
 
     async def dial_back(self, observer: str, port: int, dht_port: int = 0) -> DialBackResponse:
@@ -392,6 +394,30 @@ class NatTraversal:
         await cancel_tasks(self._tasks)
 
     # ------------------------------------------------------------------
+
+    async def _reuse(self, peer_id: str) -> OutboundStream | None:
+        for is_relayed in (False, True):
+            if (stream := await self._transport.reuse(_connection_name(peer_id, is_relayed))) is not None:
+                stream.is_relayed = is_relayed
+                return stream
+        return None
+
+    async def _connect(self, public_key: bytes, relay: str) -> Unreachable | None:
+        """Add a connection to a peer behind NAT to the idle ones, or return why that has failed."""
+        peer_id = peer_id_of(public_key)
+        try:
+            async with asyncio.timeout(ROUTE_TIMEOUT_S):
+                pipe, route = await self._reach(peer_id, relay)
+                channel = await self._transport.connect(self._forward(public_key, pipe), ANSWER_TIMEOUT_S)
+        except TimeoutError:
+            return Unreachable(f"no route to the peer was found within {ROUTE_TIMEOUT_S:g} s")
+        except OSError as error:
+            return Unreachable(f"this machine cannot open a connection: {error.strerror}")
+        except Unreachable as error:
+            return error
+        logger.debug("connected to %s: %s", peer_id[:8], route)
+        await self._transport.keep(_connection_name(peer_id, route == "relayed"), channel)
+        return None
 
     async def _reach(self, peer_id: str, relay: str) -> tuple[Pipe, Route]:
         """Connect to the server of a peer registered with the relay, and return the pipe and the route type."""
@@ -505,6 +531,10 @@ class NatTraversal:
     def _track_task(self, task: asyncio.Task[None]) -> None:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
+
+def _connection_name(peer_id: str, is_relayed: bool) -> str:
+    return f"{peer_id}, relayed" if is_relayed else peer_id
 
 
 async def _punched_or_relayed(connection: RelayConnection, seen: str, token: bytes) -> Pipe:

@@ -49,19 +49,19 @@ IDLE_TIMEOUT_S = 120.0
 """Idle time, in seconds, after which a relayed connection is closed."""
 
 MAX_REGISTERED = 256
-MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER = 256, 24
+MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER = 384, 48
 """Maximum number of relayed connections: `MAX_CONNECTIONS` in total, and `MAX_CONNECTIONS_PER_PEER` per peer.
 
-A peer behind a symmetric NAT keeps one to each of its neighbors. Most of them are idle.
+A peer behind a symmetric NAT keeps one to each peer that it has recently talked to. Most of them are idle.
 """
 
-MAX_CALLS_PER_PEER = 32
+MAX_CALLS_PER_PEER = 64
 """Maximum number of concurrent calls per peer."""
 
 MAX_BYTES_PER_PEER, BYTES_PERIOD_S = 4 << 30, 24 * 3600.0
 """Each peer may transfer up to `MAX_BYTES_PER_PEER` bytes through the relay every `BYTES_PERIOD_S` seconds."""
 
-MAX_DIAL_BACKS, MAX_WAITING = 8, 64
+MAX_DIAL_BACKS, MAX_WAITING = 8, 256
 MAX_INVITATIONS_PER_PEER = 8
 """Maximum number of pending invitations per registered peer."""
 

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from peer.averaging.divergence import ALARM_OFF, ALARM_ON, MIN_EXCHANGES, DivergenceMonitor, estimate_divergence
+from peer.averaging.divergence import ALARM_OFF, ALARM_ON, MIN_SLICES, DivergenceMonitor, estimate_divergence
 from peer.lm.evaluation import WeightSpread
 from tests.support.tensors import Pair, normal
 
@@ -30,7 +30,7 @@ def test_all_zero_models_have_no_divergence() -> None:
 
 def changes(monitor: DivergenceMonitor, divergence: float, partners: str = "abcdefgh") -> list[bool]:
     """Record one exchange with each partner, and return whether each has changed the alarm."""
-    return [monitor.add(partner, divergence) for partner in partners]
+    return [monitor.add(partner, divergence, MIN_SLICES // 4) for partner in partners]
 
 
 def test_before_the_first_measurement_there_is_no_median_and_no_alarm() -> None:
@@ -41,7 +41,7 @@ def test_before_the_first_measurement_there_is_no_median_and_no_alarm() -> None:
 @pytest.mark.parametrize("partners", ["aaaaaaaa", "abcdefgh"])
 def test_the_alarm_starts_once_and_ends_once(partners: str) -> None:
     monitor = DivergenceMonitor()
-    assert changes(monitor, 2 * ALARM_ON, partners) == [number == MIN_EXCHANGES for number in range(1, 9)]
+    assert changes(monitor, 2 * ALARM_ON, partners) == [number == 4 for number in range(1, 9)]
     assert monitor.warning is not None
     assert f"diverged by {2 * ALARM_ON:.0%}" in monitor.warning and "peer status" in monitor.warning
     assert changes(monitor, 0.01, partners).count(True) == 1
@@ -61,3 +61,9 @@ def test_a_minority_that_seems_far_away_changes_nothing_however_often_it_exchang
     for _ in range(10):
         assert not any(changes(monitor, 0.01, "abc") + changes(monitor, 1e9, "yz" * 20))
         assert monitor.median == 0.01
+
+
+def test_a_peer_that_returns_and_catches_up_raises_no_alarm() -> None:
+    monitor = DivergenceMonitor()
+    for number in range(40):  # Each exchange covers half of the model, and a sweep removes a third of the distance.
+        assert not monitor.add("abcdefghij"[number % 10], 0.1 + 0.9 * (2 / 3) ** (number // 2), 8)

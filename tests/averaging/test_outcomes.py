@@ -44,7 +44,7 @@ def test_a_divergence_alarm_is_logged_once_when_it_begins_and_once_when_it_ends(
     tmp_path: Path, stats: ExchangeStats
 ) -> None:
     for divergence in [0.5] * 10 + [None] + [0.01] * 10:
-        stats.done(replace(EXCHANGE, divergence=divergence))
+        stats.done(replace(EXCHANGE, slices=16, divergence=divergence))
     on, off = [record for record in logged(tmp_path) if record["event"] == "alarm"]
     assert (on["what"], on["on"], on["value"], on["threshold"]) == ("divergence", True, 0.5, ALARM_ON)
     assert "diverged by 50%" in on["detail"] and "peer status" in on["detail"]

@@ -258,7 +258,10 @@ async def test_a_connection_is_reused_after_a_clean_end_but_never_shared() -> No
     async with transport(serve) as server, transport() as client:
 
         async def talk(reuse: bool = True) -> OutboundStream:
-            stream = await (client.dial(server.address(), S) if reuse else client.open(server.address(), S, "other"))
+            if not reuse:
+                await client.keep("other", await client.connect(server.address(), S))
+            stream = await (client.dial(server.address(), S) if reuse else client.reuse("other"))
+            assert stream is not None
             assert await ask(stream) == HELLO
             return stream
 

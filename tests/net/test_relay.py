@@ -293,3 +293,15 @@ async def test_the_relay_of_a_run_serves_only_those_who_have_its_link() -> None:
             await stream.send(HELLO, S)
             assert await stream.receive(S) is not None
             await stream.close()
+
+
+async def test_a_connection_that_takes_too_long_serves_the_next_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(nat_traversal, "PUNCH_TIMEOUT_S", S)
+    async with node() as hub, node() as ann, node() as ben, registered(ben, hub) as address:
+        with pytest.raises(Unreachable, match="no route"):
+            await ann.traversal.dial(address, 0.001)
+        async with asyncio.timeout(S):
+            while not ann.transport._pool._idle:
+                await asyncio.sleep(0.01)
+        await hub.transport.close()
+        assert await ask(await ann.traversal.dial(address, S)) == HELLO

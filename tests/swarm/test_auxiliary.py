@@ -140,7 +140,8 @@ def test_two_share_the_load_and_a_killed_one_is_replaced_and_taken_back(tmp_path
         for server in SERVERS:
             swarm.start_server(server)
         await asyncio.sleep(80)
-        assert all(0.3 < share_of_upload(swarm, members, server, 30) < 0.5 for server in SERVERS)
+        shares = [share_of_upload(swarm, members, server, 30) for server in SERVERS]
+        assert sum(shares) == pytest.approx(LIMITED_SHARE, abs=0.1) and min(shares) > sum(shares) / 3
         swarm.hub.partition([SERVER], [SECOND])
         await asyncio.sleep(32)
         used = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, since_s=80))
@@ -240,5 +241,5 @@ def test_128_peers_have_many_exchanges_open_without_overshooting(tmp_path: Path)
 
 
 def test_it_weighs_nothing_for_one_member_and_several_members_for_many() -> None:
-    assert [round(auxiliary_weight(count, 1.0)) for count in (1, 8, 32, 128)] == [0, 4, 4, 16]
+    assert [round(auxiliary_weight(count, 1.0)) for count in (1, 8, 32, 128)] == [0, 4, 8, 32]
     assert auxiliary_weight(32, 1.0, sweeps=2.0) < 1
