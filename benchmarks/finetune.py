@@ -35,7 +35,7 @@ from peer.lm.manifest import Manifest
 from peer.lm.model_folder import write_model
 from peer.lm.models import hub
 from peer.lm.models.chat import PADDING, split_windows
-from peer.optim.inner import lr_factor
+from peer.optim.schedule import lr_factor
 from peer.storage.home import Home
 from tests.wan import Line
 

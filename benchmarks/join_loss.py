@@ -24,9 +24,9 @@ from peer.lm.data.sampler import heldout_batches
 from peer.lm.evaluation import mean_loss
 from peer.lm.manifest import Manifest
 from peer.optim import INNER_OPTIMIZERS
-from peer.optim.inner import ScheduleConfig
-from peer.optim.outer_rule import OuterConfig
+from peer.optim.schedule import ScheduleConfig
 from peer.replica.replica import Replica
+from peer.run import OuterConfig
 from peer.simulation.config import Experiment
 from peer.simulation.runner import Simulation, load_corpus
 from peer.simulation.virtual_peers import World

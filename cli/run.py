@@ -334,10 +334,11 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
     if lengths > 1 or not (lengths or lr or invitation_only is not None):
         raise ConfigError("specify --lr, --invitation-only, or one of --rounds, --tokens and --finish-in")
     from peer.membership import organizer
+    from peer.monitoring.run_progress import present_round, present_tokens
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
-        present = organizer.present_round(home, run, old, connected, strict=bool(finish_in))
-        spent = organizer.present_tokens(home, present, connected)
+        present = present_round(home, run, old, connected, strict=bool(finish_in))
+        spent = present_tokens(home, present, connected)
         new = replace(old, lr=lr or old.lr)
         if tokens:
             new = organizer.with_tokens(new, spent, tokens)
@@ -376,13 +377,16 @@ def rollback(name: str, lr: float | None, finish_in: int | None, start_over: boo
     from peer.membership import organizer
     from peer.storage import checkpoint_list
 
+    with loading_torch():
+        from peer.statesync.rollback import pin_checkpoint
+
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
         entry = checkpoint_list.select(home.path, name)
         donor = organizer.own_peer_id(home)
         new = organizer.with_rollback(replace(old, lr=lr or old.lr), run, entry.round, entry.sha256, donor)
         if finish_in:
             new = organizer.with_finish(new, run, entry.round, finish_in, entry.tokens)
-        organizer.pin_checkpoint(home, run, entry.path)
+        pin_checkpoint(home, run, entry.path)
         return new
 
     _publish(flags, revise, start_over, needs_own_peer=True)

@@ -27,8 +27,8 @@ _MODULES = {
     "create_run": "peer.membership.organizer",
     "SwarmConfig": "peer.swarm.config",
     "ExchangeConfig": "peer.run",
-    "OuterConfig": "peer.optim.outer_rule",
-    "ScheduleConfig": "peer.optim.inner",
+    "OuterConfig": "peer.run",
+    "ScheduleConfig": "peer.optim.schedule",
     "PeerError": "peer.errors",
 }
 
@@ -36,10 +36,10 @@ if TYPE_CHECKING:
     from peer import integrations as integrations
     from peer.errors import PeerError as PeerError
     from peer.membership.organizer import create_run as create_run
-    from peer.optim.inner import ScheduleConfig as ScheduleConfig
-    from peer.optim.outer_rule import OuterConfig as OuterConfig
+    from peer.optim.schedule import ScheduleConfig as ScheduleConfig
     from peer.optimizer import Optimizer as Optimizer
     from peer.run import ExchangeConfig as ExchangeConfig
+    from peer.run import OuterConfig as OuterConfig
     from peer.run import Run as Run
     from peer.sampler import ShardSampler as ShardSampler
     from peer.scheduler import Scheduler as Scheduler

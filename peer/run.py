@@ -21,16 +21,15 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
-from peer.core.access import NO_TICKET, SECRET_BYTES, make_ticket
 from peer.core.amendment import Amendment
 from peer.core.summary import RoundLimits
+from peer.core.tickets import NO_TICKET, SECRET_BYTES, make_ticket
 from peer.core.token_count import MAX_TOKENS, bound_weight
 from peer.core.version import describe_unknown_format
 from peer.errors import ConfigError, Refusal
 from peer.identity import SIGNATURE_BYTES, Identity, verify
 from peer.net.join_link import JoinLink
-from peer.optim.inner import ScheduleConfig, amended_lr_factor, check_schedule, lr_factor
-from peer.optim.outer_rule import OuterConfig
+from peer.optim.schedule import ScheduleConfig, amended_lr_factor, check_schedule, lr_factor
 from peer.storage.home import Home
 from peer.system import files, toml
 from peer.units import parse_count
@@ -98,6 +97,34 @@ class ExchangeConfig:
     def cap_weight(self, claimed: float) -> float:
         """Return the averaging weight that a peer gets for the weight that it reports."""
         return 1.0 if self.equal_weights else min(bound_weight(claimed), math.sqrt(self.max_speed or math.inf))
+
+
+@dataclass(frozen=True)
+class OuterConfig:
+    """Settings of the outer optimizer, corresponding to the [outer] section of a manifest.
+
+    `peer.optim.outer_rule` turns them into the gain and the lag of each step.
+
+    Attributes:
+        gain: Factor by which the outer momentum multiplies a steady movement of the weights. A gain of A corresponds
+            to a momentum of 1 − 1/A, so 1 disables the momentum. If "auto", the gain follows from the swarm's size, the
+            measured divergence and the length of the run.
+        lag_rounds: Time constant of the trailing average, in rounds. If "auto", it follows from the measured time in
+            which the whole model is exchanged once.
+        max_lr_scale: Largest factor by which the inner learning rate is scaled up in a large swarm or on a slow
+            peer. A value of about 8 works well for AdamW and Muon if the learning rate was tuned for a single peer. Use
+            1 for SGD, whose maximum stable learning rate does not grow with the batch size.
+        weight_decay_tokens: Amount of work, in `Run.unit`, of the single-peer run for which the weight decay was tuned.
+            The decay is divided by the square root of how many times as much the fastest peer does. 0 disables this.
+        orthogonalize: Whether the momentum moves each matrix of a hidden layer along its orthogonalized local update,
+            at the same norm (compare IsoLoCo, arXiv:2610.19064). This has been measured only with Muon.
+    """
+
+    gain: Annotated[float, Field(ge=1, le=100)] | Literal["auto"] = "auto"
+    lag_rounds: Annotated[float, Field(ge=1e-3, le=1e6)] | Literal["auto"] = "auto"
+    max_lr_scale: Annotated[float, Field(ge=1, le=100)] = 1.0
+    weight_decay_tokens: Annotated[int, Field(ge=0, le=MAX_TOKENS), BeforeValidator(toml.from_text(parse_count))] = 0
+    orthogonalize: bool = False
 
 
 @dataclass(frozen=True)

@@ -2,8 +2,7 @@
 
 A peer is admitted if it passes two checks:
 
-1. It has a *ticket*, which proves that it knows the secret in the run's join link. A ticket is valid only for one peer
-   id, which TLS and the signature of a record authenticate. It is therefore useless to anyone who sees it.
+1. It has a ticket (`peer.core.tickets`), which proves that it knows the secret in the run's join link.
 2. The organizer's *access list* does not exclude it.
 
 An *invitation* is a join link that also contains an identity key, so it admits one peer by construction.
@@ -11,7 +10,6 @@ An *invitation* is a join link that also contains an identity key, so it admits 
 
 from __future__ import annotations
 
-import hmac
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -19,10 +17,8 @@ from typing import Annotated
 
 from pydantic import Field
 
+from peer.core.tickets import PEER_ID
 from peer.errors import Refusal
-
-SECRET_BYTES = 16
-TICKET_BYTES = 16
 
 MAX_BLOCKED = 20_000
 MAX_INVITED = 2_000
@@ -32,27 +28,12 @@ MAX_AUXILIARIES = 8
 ORGANIZER = "organizer"
 """The name under which the organizer's own peer is invited."""
 
-PEER_ID = re.compile("[a-z2-7]{32}")
 NAME = re.compile(r"\w[\w .'@+-]{0,63}")
 """A member's name. It contains nothing that a terminal, a web page or a Markdown table would interpret."""
-
-NO_TICKET = Refusal("ticket", "this run admits only peers that have its join link; ask its organizer for the link")
 
 _PeerId = Annotated[str, Field(pattern=f"^{PEER_ID.pattern}$")]
 _Name = Annotated[str, Field(pattern=f"^{NAME.pattern}$")]
 _Address = Annotated[str, Field(pattern="^[!-~]{1,400}$")]
-
-
-def make_ticket(secret: str, peer_id: str) -> bytes:
-    """Return a peer's ticket (HMAC-SHA256), given the run's secret in hexadecimal. Without a secret, it is empty."""
-    if not secret:
-        return b""
-    return hmac.digest(bytes.fromhex(secret), b"peerloom ticket v1\0" + peer_id.encode(), "sha256")[:TICKET_BYTES]
-
-
-def has_ticket(secret: str, name: str, ticket: bytes) -> bool:
-    """Return whether a ticket is valid for a peer id or a DHT node's key. Without a secret, everybody is admitted."""
-    return not secret or hmac.compare_digest(ticket, make_ticket(secret, name))
 
 
 @dataclass(frozen=True)

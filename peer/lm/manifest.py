@@ -34,9 +34,9 @@ from peer.lm.models import causal_lm, configs, hub, tokenizer
 from peer.lm.models.chat import ChatFormat, extract_format
 from peer.lm.models.tokenizer import Tokenizer
 from peer.lm.redistribution import report_redistribution
-from peer.optim.inner import InnerConfig, ScheduleConfig
-from peer.optim.outer_rule import OuterConfig
-from peer.run import MIN_ROUNDS, OMITTED, RESTRICTED, FetchFile, Run
+from peer.optim.inner import InnerConfig
+from peer.optim.schedule import ScheduleConfig
+from peer.run import MIN_ROUNDS, OMITTED, RESTRICTED, FetchFile, OuterConfig, Run
 from peer.storage.home import RUN_FILE, Home
 from peer.system import files, toml
 from peer.units import parse_duration

@@ -7,7 +7,8 @@ import itertools
 from collections.abc import Sequence
 from dataclasses import replace
 
-from peer.core.access import MAX_AUXILIARIES, MAX_INVITED, NAME, ORGANIZER, SECRET_BYTES, AccessList
+from peer.core.access import MAX_AUXILIARIES, MAX_INVITED, NAME, ORGANIZER, AccessList
+from peer.core.tickets import SECRET_BYTES
 from peer.errors import ConfigError
 from peer.membership.organizer import organizer_key, with_organizer
 from peer.net.addresses import format_transport

@@ -4,28 +4,20 @@ from __future__ import annotations
 
 import logging
 import os
-import shutil
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from pathlib import Path
-from statistics import median_high, median_low
 from typing import TypeVar
 
-from peer.core.access import MAX_BLOCKED, ORGANIZER, PEER_ID, AccessList
+from peer.core.access import MAX_BLOCKED, ORGANIZER, AccessList
 from peer.core.amendment import UNLIMITED_ROUNDS, Amendment, Decay, Rollback, next_version
-from peer.core.member import Member
-from peer.core.token_count import tokens_at_round
+from peer.core.tickets import PEER_ID
 from peer.errors import ConfigError
 from peer.identity import Identity
-from peer.membership import member_list
 from peer.membership.amendment_store import AmendmentStore
-from peer.membership.quorum import find_majority
-from peer.monitoring.status import read_status
 from peer.net.hivemind_node import prefer_ports
-from peer.optim.inner import check_schedule
+from peer.optim.schedule import check_schedule
 from peer.run import Run
-from peer.storage import checkpoint_list
 from peer.storage.home import Home
 from peer.system import files, runtime
 from peer.units import quantity
@@ -309,82 +301,6 @@ def with_rollback(draft: Amendment, run: Run, round: int, sha256: str, donor: st
         raise ConfigError(f"the checkpoint is from round {round}, but the run ends at round {last}; extend the run")
     decay = draft.decay if draft.decay and draft.decay.start <= round else None
     return replace(draft, rollback=Rollback(draft.version, round, sha256, donor), decay=decay)
-
-
-def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequence[Member], strict: bool) -> int:
-    """Return the swarm's current round.
-
-    If the peer in `home` is training, the others can raise its round by up to `max_lag`, because it would not catch up
-    on a smaller gap. Otherwise, the members that it last knew of vote together with its latest checkpoint. Without a
-    majority, the round of that checkpoint is returned.
-
-    Raises:
-        ConfigError: If there is no majority and `strict` is set.
-    """
-    saved, rollback = checkpoint_list.newest(home.path), amendment.rollback
-    if rollback and home.rollback.exists() and (saved is None or saved.generation < rollback.generation):
-        return rollback.round  # the rollback was requested but has not been applied yet
-    rounds = {each.peer_id: each.round for each in connected if amendment.access.check(each.peer_id) is None}
-    if home.is_running and (status := read_status(home)).started and not status.paused:
-        return min(max(status.round, median_high(rounds.values() or [0])), status.round + run.exchange.max_lag)
-    known = member_list.read(home.swarm)
-    silent = [each.peer_id for each in known.peers if amendment.access.check(each.peer_id) is None] if known else []
-    rounds |= {"": saved.round} if saved else {}
-    vote = find_majority({**dict.fromkeys(silent), **rounds}, run.limits.are_near)
-    if vote.is_majority:
-        return median_low(rounds[each] for each in vote.holders)
-    if strict and rounds and not (saved and all(run.limits.are_near(saved.round, each) for each in rounds.values())):
-        raise ConfigError(
-            f"the current round is ambiguous: this home and the peers report rounds {min(rounds.values())} to "
-            f"{max(rounds.values())} ({vote.reason}); try again while the local peer is training; {home.start_advice}"
-        )
-    return saved.round if saved else 0
-
-
-def present_tokens(home: Home, round: int, connected: Sequence[Member]) -> int:
-    """Return the number of tokens that the swarm has trained on up to a given round.
-
-    The token count reported by the peer in `home` is used if it is available. Otherwise, the count is the median of the
-    estimates from the latest checkpoint and the connected members.
-    """
-    with suppress(ConfigError):  # raised if no peer has run in this home
-        if (status := read_status(home)).round == round and status.swarm_tokens:
-            return status.swarm_tokens
-    states = [checkpoint_list.newest(home.path), *(member.summary for member in connected)]
-    return tokens_at_round(round, [(each.round, each.tokens) for each in states if each])
-
-
-def pin_checkpoint(home: Home, run: Run, path: Path) -> None:
-    """Verify a checkpoint and protect it from automatic deletion by linking or copying it to `Home.rollback`.
-
-    Raises:
-        ConfigError: If the checkpoint is damaged, has non-finite weights, belongs to another run, or cannot be copied.
-            In these cases, the previously pinned checkpoint is kept.
-    """
-    from peer.core.state import all_finite  # The other commands of the organizer start faster without torch.
-    from peer.storage import checkpoint
-
-    new, old = home.rollback.with_suffix(".new"), home.rollback.with_suffix(".old")
-    try:
-        shutil.rmtree(new, ignore_errors=True)
-        new.mkdir(mode=0o700)
-        for file in path.iterdir():
-            try:
-                os.link(file, new / file.name)
-            except OSError:  # the target is on another file system, or hard links are not supported
-                shutil.copyfile(file, new / file.name)
-        # Read both the weights and the anchor so that both files are verified.
-        if not all_finite(checkpoint.read(path, run.run_id, ["weights", "anchor"]).state.weights):
-            raise ConfigError(f"the weights of checkpoint '{path}' are not finite; choose an earlier checkpoint")
-        if home.rollback.exists():
-            shutil.rmtree(old, ignore_errors=True)
-            home.rollback.rename(old)
-        new.rename(home.rollback)
-        shutil.rmtree(old, ignore_errors=True)
-    except OSError as error:
-        raise ConfigError(f"cannot keep checkpoint '{path}': {files.disk_error_advice(error, home.path)}") from error
-    finally:
-        shutil.rmtree(new, ignore_errors=True)
 
 
 def sign_and_save(store: AmendmentStore, amendment: Amendment, key: Identity) -> None:

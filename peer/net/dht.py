@@ -29,9 +29,9 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from peer.core.access import PEER_ID
 from peer.core.liveness import LIFE_S
 from peer.core.summary import StateSummary
+from peer.core.tickets import PEER_ID
 from peer.core.token_count import MAX_TOKENS
 from peer.core.version import PROTOCOL, Version
 from peer.errors import ConfigError, ProtocolError, Unreachable

@@ -31,7 +31,7 @@ from typing import Any
 import psutil
 from google.protobuf.message import DecodeError
 
-from peer.core.access import has_ticket, make_ticket
+from peer.core.tickets import has_ticket, make_ticket
 from peer.errors import ConfigError, Unreachable
 from peer.net.addresses import Multiaddr, format_transport, parse_multiaddr
 from peer.net.base import cancel_tasks

@@ -10,7 +10,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar
 
-from peer.core.access import has_ticket, make_ticket
+from peer.core.tickets import has_ticket, make_ticket
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.identity import FILE_NAME, Identity
 from peer.net.addresses import (

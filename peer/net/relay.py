@@ -25,7 +25,7 @@ from urllib.parse import unquote
 import grpc
 import grpc.aio
 
-from peer.core.access import has_ticket
+from peer.core.tickets import has_ticket
 from peer.errors import Unreachable
 from peer.identity import peer_id_of
 from peer.net.addresses import format_address, parse_address, parse_peer

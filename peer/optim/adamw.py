@@ -6,26 +6,12 @@ import re
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from peer.core.state import Tensors
 from peer.optim.inner import InnerConfig
+from peer.optim.orthogonalization import is_hidden_matrix
 
 _IN_LAYER = re.compile(r"(?:.*\.)?\d+\..+\.")
-_HIDDEN = re.compile(r"(?:.*\.)?\d+\..+\.weight")
-
-
-def is_hidden_matrix(name: str, shape: tuple[int, ...]) -> bool:
-    """Return whether a parameter is a matrix of a numbered layer, such as "transformer.h.0.attn.c_attn.weight".
-
-    Embeddings and output heads are not considered hidden matrices, even if they are numbered ("lm_heads.0.weight").
-    """
-    return len(shape) == 2 and _HIDDEN.fullmatch(name) is not None
-
-
-def as_wide(matrix: Tensor) -> Tensor:
-    """Return a view of the matrix, transposed if necessary so that it has no more rows than columns."""
-    return matrix if matrix.shape[0] <= matrix.shape[1] else matrix.mT
 
 
 def adamw(weights: Tensors, inner: InnerConfig, seed: int = 0) -> torch.optim.Optimizer:

@@ -34,8 +34,9 @@ import torch
 from torch import Tensor
 
 from peer.core.state import Tensors
-from peer.optim.adamw import MatrixOptimizer, as_wide
+from peer.optim.adamw import MatrixOptimizer
 from peer.optim.inner import InnerConfig
+from peer.optim.orthogonalization import as_wide
 
 Shape = tuple[int, ...]
 

@@ -3,27 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
-from collections.abc import Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
-from torch import Tensor
 
 from peer.core.state import Tensors
-from peer.optim.adamw import MatrixOptimizer, as_wide
+from peer.optim.adamw import MatrixOptimizer
 from peer.optim.inner import InnerConfig
-
-Key = TypeVar("Key")
+from peer.optim.orthogonalization import as_wide, batch_by_shape, matmul_dtype, orthogonalize
 
 MOMENTUM = 0.95
-COEFFICIENTS = (3.4445, -4.775, 2.0315)
-STEPS = 5
-EPSILON = 1e-7
-"""`MOMENTUM`, `COEFFICIENTS`, `STEPS` and `EPSILON` match the defaults of `torch.optim.Muon`."""
-
-MAX_BATCH_ELEMENTS = 1 << 23
-"""Maximum number of elements in a batch of matrices that are orthogonalized together. This limits memory usage."""
+"""The default of `torch.optim.Muon`."""
 
 
 class Muon(MatrixOptimizer):
@@ -58,40 +48,3 @@ class Muon(MatrixOptimizer):
         scale = 0.2 * math.sqrt(max(weights[0].shape))
         torch._foreach_mul_(weights, 1 - lr * self.param_groups[0]["weight_decay"])
         torch._foreach_add_([as_wide(each) for each in weights], updates.unbind(), alpha=-lr * scale)
-
-
-def batch_by_shape(matrices: Mapping[Key, Tensor]) -> Iterator[list[Key]]:
-    """Yield the keys of batches of matrices that have the same shape up to a transposition."""
-    by_shape = defaultdict(list)
-    for key, matrix in matrices.items():
-        by_shape[min(matrix.shape), max(matrix.shape)].append(key)
-    for (rows, columns), keys in by_shape.items():
-        count = max(1, MAX_BATCH_ELEMENTS // (rows * columns))
-        for start in range(0, len(keys), count):
-            yield keys[start : start + count]
-
-
-def orthogonalize(matrices: Tensor, dtype: torch.dtype) -> Tensor:
-    """Approximately orthogonalize a batch of matrices using Newton-Schulz iteration.
-
-    Args:
-        matrices: A float32 tensor of shape (batch, rows, columns).
-        dtype: Data type used for the computation and the result. The matrices are normalized first, so the range of
-            float16 is sufficient.
-    """
-    is_tall = matrices.shape[1] > matrices.shape[2]
-    norms = torch.linalg.vector_norm(matrices, dim=(1, 2), keepdim=True).clamp(min=EPSILON)
-    wide: Tensor = ((matrices.mT if is_tall else matrices) / norms).to(dtype)
-    a, b, c = COEFFICIENTS
-    for _ in range(STEPS):
-        gram = wide @ wide.mT
-        wide = torch.baddbmm(wide, torch.baddbmm(gram, gram, gram, beta=b, alpha=c), wide, beta=a)
-    return wide.mT if is_tall else wide
-
-
-def matmul_dtype(device: torch.device) -> torch.dtype:
-    """Return a dtype that the device's tensor cores support, or float32 if it has none."""
-    major = torch.cuda.get_device_capability(device)[0] if device.type == "cuda" else 0
-    if major >= 8:
-        return torch.bfloat16
-    return torch.float16 if major == 7 else torch.float32

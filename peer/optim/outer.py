@@ -28,8 +28,7 @@ from torch import Tensor
 
 from peer.core.scratch import Scratch
 from peer.core.state import State, SuppressOutOfMemory, is_statistic, l2_norm
-from peer.optim.adamw import as_wide, is_hidden_matrix
-from peer.optim.muon import batch_by_shape, matmul_dtype, orthogonalize
+from peer.optim.orthogonalization import as_wide, batch_by_shape, is_hidden_matrix, matmul_dtype, orthogonalize
 
 
 def momentum_of(optimizer: torch.optim.Optimizer) -> float:

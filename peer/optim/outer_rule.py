@@ -1,6 +1,6 @@
 """The rule for the step size of a swarm. `peer.optim.outer` explains the gain A and the lag T.
 
-`OuterConfig.adapt` chooses A, T and a factor f on the inner learning rate:
+`adapt` chooses A, T and a factor f on the inner learning rate:
 
 * **Every step moves the swarm's mean equally far.** Let v be a peer's speed relative to the fastest peer. Its work
   weight is √v and its learning rate is multiplied by 1 / √v, so their product is the same for all peers, and so is the
@@ -16,13 +16,8 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import fmean
-from typing import Annotated, Literal
 
-from pydantic import BeforeValidator, Field
-
-from peer.core.token_count import MAX_TOKENS
-from peer.system import toml
-from peer.units import parse_count
+from peer.run import OuterConfig
 
 SWEEPS_PER_LAG = 5.0
 """The automatic lag, in sweeps. With a shorter lag, the momentum would hold a peer's own noise and overshoot deltas."""
@@ -94,7 +89,7 @@ class SwarmSpeeds:
 
 @dataclass(frozen=True)
 class Conditions:
-    """The inputs of `OuterConfig.adapt`. Durations are measured in this peer's inner steps.
+    """The inputs of `adapt`. Durations are measured in this peer's inner steps.
 
     Attributes:
         speeds: The speeds of the peers whose work reaches this peer.
@@ -146,82 +141,58 @@ class OuterSettings:
     target_divergence: float = MAX_DIVERGENCE
 
 
-@dataclass(frozen=True)
-class OuterConfig:
-    """Settings of the outer optimizer, corresponding to the [outer] section of a manifest.
+def adapt(config: OuterConfig, previous: OuterSettings, conditions: Conditions) -> OuterSettings:
+    """Return the settings for the next inner step, given those of the previous one.
 
-    Attributes:
-        gain: Factor by which the outer momentum multiplies a steady movement of the weights. A gain of A corresponds
-            to a momentum of 1 − 1/A, so 1 disables the momentum. If "auto", the gain follows from the swarm's size, the
-            measured divergence and the length of the run.
-        lag_rounds: Time constant of the trailing average, in rounds. If "auto", it follows from the measured time in
-            which the whole model is exchanged once.
-        max_lr_scale: Largest factor by which the inner learning rate is scaled up in a large swarm or on a slow
-            peer. A value of about 8 works well for AdamW and Muon if the learning rate was tuned for a single peer. Use
-            1 for SGD, whose maximum stable learning rate does not grow with the batch size.
-        weight_decay_tokens: Amount of work, in `Run.unit`, of the single-peer run for which the weight decay was tuned.
-            The decay is divided by the square root of how many times as much the fastest peer does. 0 disables this.
-        orthogonalize: Whether the momentum moves each matrix of a hidden layer along its orthogonalized local update,
-            at the same norm (compare IsoLoCo, arXiv:2610.19064). This has been measured only with Muon.
+    See "The rule" in docs/algorithms.md for the derivation and the measurements.
     """
+    speeds = SwarmSpeeds() if conditions.is_alone else conditions.speeds
+    lag_steps = _lag_steps(config, conditions)
+    min_gain, max_gain = _gain_range(config, speeds, conditions.run_steps / lag_steps)
+    max_scale = min(config.max_lr_scale, max(1.0, speeds.growth / min_gain))
+    # With the lowest scale, the swarm's mean moves as far as one peer would alone.
+    scale = 1.0 if conditions.is_alone else _clamp(_follow_divergence(previous, conditions), 1 / max_gain, max_scale)
+    gain = _clamp(speeds.growth / scale, min_gain, max_gain)
+    max_step_scale = max(min_gain, min(speeds.growth, max_scale * max_gain))
+    # The weight decay is multiplied by f A too, but should only grow with the square root of the swarm's work.
+    size_decay = min(1.0, math.sqrt(speeds.total) / min(speeds.growth, max_step_scale))
+    return OuterSettings(
+        gain=gain,
+        lag_steps=lag_steps,
+        lr_scale=min(config.max_lr_scale, scale * math.sqrt(speeds.slowdown)),
+        decay_scale=size_decay * _length_decay(config, conditions),
+        speed_scale=min(1.0, _idle_lag_steps(conditions) / OUTER_STEPS_PER_LAG),
+        swarm_lr_scale=scale,
+        max_step_scale=max_step_scale,
+        target_divergence=min(MAX_DIVERGENCE, DIVERGENCE_PER_GAIN * gain) if gain < max_gain else MAX_DIVERGENCE,
+    )
 
-    gain: Annotated[float, Field(ge=1, le=100)] | Literal["auto"] = "auto"
-    lag_rounds: Annotated[float, Field(ge=1e-3, le=1e6)] | Literal["auto"] = "auto"
-    max_lr_scale: Annotated[float, Field(ge=1, le=100)] = 1.0
-    weight_decay_tokens: Annotated[int, Field(ge=0, le=MAX_TOKENS), BeforeValidator(toml.from_text(parse_count))] = 0
-    orthogonalize: bool = False
 
-    def adapt(self, previous: OuterSettings, conditions: Conditions) -> OuterSettings:
-        """Return the settings for the next inner step, given those of the previous one.
+def _gain_range(config: OuterConfig, speeds: SwarmSpeeds, lags_per_run: float) -> tuple[float, float]:
+    if config.gain != "auto":
+        return config.gain, config.gain
+    max_gain = _clamp(SETTLING_SHARE * lags_per_run, 1.0, speeds.growth)
+    # Slow peers already have a higher learning rate, so the growth that they add comes from the gain alone.
+    unequal = speeds.total_weight / speeds.total
+    return min(max_gain, unequal * (speeds.growth / unequal) ** MIN_GAIN_EXPONENT), max_gain
 
-        See "The rule" in docs/algorithms.md for the derivation and the measurements.
-        """
-        speeds = SwarmSpeeds() if conditions.is_alone else conditions.speeds
-        lag_steps = self._lag_steps(conditions)
-        min_gain, max_gain = self._gain_range(speeds, conditions.run_steps / lag_steps)
-        max_scale = min(self.max_lr_scale, max(1.0, speeds.growth / min_gain))
-        # With the lowest scale, the swarm's mean moves as far as one peer would alone.
-        scale = (
-            1.0 if conditions.is_alone else _clamp(_follow_divergence(previous, conditions), 1 / max_gain, max_scale)
-        )
-        gain = _clamp(speeds.growth / scale, min_gain, max_gain)
-        max_step_scale = max(min_gain, min(speeds.growth, max_scale * max_gain))
-        # The weight decay is multiplied by f A too, but should only grow with the square root of the swarm's work.
-        size_decay = min(1.0, math.sqrt(speeds.total) / min(speeds.growth, max_step_scale))
-        return OuterSettings(
-            gain=gain,
-            lag_steps=lag_steps,
-            lr_scale=min(self.max_lr_scale, scale * math.sqrt(speeds.slowdown)),
-            decay_scale=size_decay * self._length_decay(conditions),
-            speed_scale=min(1.0, _idle_lag_steps(conditions) / OUTER_STEPS_PER_LAG),
-            swarm_lr_scale=scale,
-            max_step_scale=max_step_scale,
-            target_divergence=min(MAX_DIVERGENCE, DIVERGENCE_PER_GAIN * gain) if gain < max_gain else MAX_DIVERGENCE,
-        )
 
-    def _gain_range(self, speeds: SwarmSpeeds, lags_per_run: float) -> tuple[float, float]:
-        if self.gain != "auto":
-            return self.gain, self.gain
-        max_gain = _clamp(SETTLING_SHARE * lags_per_run, 1.0, speeds.growth)
-        # Slow peers already have a higher learning rate, so the growth that they add comes from the gain alone.
-        unequal = speeds.total_weight / speeds.total
-        return min(max_gain, unequal * (speeds.growth / unequal) ** MIN_GAIN_EXPONENT), max_gain
+def _lag_steps(config: OuterConfig, conditions: Conditions) -> float:
+    if config.lag_rounds != "auto":
+        return max(1.0, config.lag_rounds * conditions.round_steps)
+    wanted = _idle_lag_steps(conditions) if conditions.is_alone else SWEEPS_PER_LAG * conditions.sweep_steps
+    # The outer step amplifies fast oscillations, and an inner momentum of β damps them by only 1 − β. With less
+    # than 4 / (1 − β) steps, SGD would diverge at a learning rate that is stable on one peer.
+    shortest = max(MIN_LAG_STEPS, 4 / (1 - conditions.inner_momentum))
+    return max(1.0, wanted, shortest / conditions.speeds.slowdown)
 
-    def _lag_steps(self, conditions: Conditions) -> float:
-        if self.lag_rounds != "auto":
-            return max(1.0, self.lag_rounds * conditions.round_steps)
-        wanted = _idle_lag_steps(conditions) if conditions.is_alone else SWEEPS_PER_LAG * conditions.sweep_steps
-        # The outer step amplifies fast oscillations, and an inner momentum of β damps them by only 1 − β. With less
-        # than 4 / (1 − β) steps, SGD would diverge at a learning rate that is stable on one peer.
-        shortest = max(MIN_LAG_STEPS, 4 / (1 - conditions.inner_momentum))
-        return max(1.0, wanted, shortest / conditions.speeds.slowdown)
 
-    def _length_decay(self, conditions: Conditions) -> float:
-        """Return the factor with which the total decay of a run grows with the square root of its length."""
-        fastest_work = conditions.run_steps * conditions.speeds.slowdown * conditions.step_work
-        if not (self.weight_decay_tokens and fastest_work):
-            return 1.0
-        return min(MAX_SHORT_RUN_DECAY, math.sqrt(self.weight_decay_tokens / fastest_work))
+def _length_decay(config: OuterConfig, conditions: Conditions) -> float:
+    """Return the factor with which the total decay of a run grows with the square root of its length."""
+    fastest_work = conditions.run_steps * conditions.speeds.slowdown * conditions.step_work
+    if not (config.weight_decay_tokens and fastest_work):
+        return 1.0
+    return min(MAX_SHORT_RUN_DECAY, math.sqrt(config.weight_decay_tokens / fastest_work))
 
 
 def _follow_divergence(previous: OuterSettings, conditions: Conditions) -> float:

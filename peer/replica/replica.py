@@ -39,7 +39,7 @@ from peer.core.token_count import MAX_STEP_RATIO, plausible_speeds
 from peer.core.validation import Validation
 from peer.errors import OutOfMemory
 from peer.optim.outer import local_update_norm, momentum_of, outer_step
-from peer.optim.outer_rule import OUTER_STEPS_PER_LAG, Conditions, OuterSettings, SwarmSpeeds
+from peer.optim.outer_rule import OUTER_STEPS_PER_LAG, Conditions, OuterSettings, SwarmSpeeds, adapt
 from peer.replica.projection import find_frozen, project_frozen, project_weights
 from peer.replica.round_clock import RoundClock
 from peer.replica.status import ReplicaStatus
@@ -300,7 +300,7 @@ class Replica:
             divergence=self._divergence,
             step_work=clock.mean_step_work,
         )
-        self.outer = self.run.outer.adapt(self.outer, conditions)
+        self.outer = adapt(self.run.outer, self.outer, conditions)
 
     @profiled("outer_step")
     def _outer_step(self) -> None:

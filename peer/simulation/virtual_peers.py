@@ -19,8 +19,8 @@ from peer.lm.data.token_files import Corpus
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.trainer import clip_gradients
-from peer.optim.outer_rule import OuterConfig
 from peer.replica.replica import Replica
+from peer.run import OuterConfig
 from peer.simulation.config import Experiment
 from peer.simulation.gradients import BatchedGradients
 from peer.simulation.network_model import Change, Links, Presence

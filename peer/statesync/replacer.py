@@ -11,10 +11,11 @@ from torch import Tensor
 from peer.core.member import Member
 from peer.core.state import State, is_statistic
 from peer.core.summary import CLEAR_MARGIN
-from peer.core.validation import ValidationMonitor, with_margin
+from peer.core.validation import with_margin
 from peer.errors import OutOfMemory
 from peer.membership.quorum import Quorum
 from peer.replica.checkpointer import Checkpointer
+from peer.replica.loss_monitor import ValidationMonitor
 from peer.replica.validator import Validator
 from peer.statesync.replacement import Decision, Group, Losses, SwarmView, decide_replacement
 from peer.storage.temporary_copy import temporary_copy

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 
 from peer.core.state import State, describe_mismatch, shapes_of
-from peer.core.validation import ValidationMonitor
 from peer.errors import ConfigError
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import StateDecision
+from peer.replica.loss_monitor import ValidationMonitor
 from peer.statesync.replacer import StateReplacer
 from peer.storage import checkpoint, checkpoint_list
 from peer.storage.home import Home

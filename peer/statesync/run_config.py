@@ -22,8 +22,8 @@ from pathlib import Path
 from statistics import mode
 from typing import Any, BinaryIO, TypeVar
 
-from peer.core.access import make_ticket
 from peer.core.liveness import is_fresh
+from peer.core.tickets import make_ticket
 from peer.core.version import PROTOCOL, Version, describe_unknown_format
 from peer.errors import ConfigError, ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import require_compatible

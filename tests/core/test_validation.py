@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from peer.core.validation import Validation, ValidationMonitor
+from peer.core.validation import Validation
+from peer.replica.loss_monitor import ValidationMonitor
 
 
 @pytest.mark.parametrize(("training_change", "alarms"), [(-0.02, {"overfitting"}), (0.02, set())])

@@ -28,12 +28,11 @@ from peer.errors import OutOfMemory, ProtocolError
 from peer.monitoring.event_log import EventLog
 from peer.optim.inner import InnerConfig
 from peer.optim.outer import outer_step
-from peer.optim.outer_rule import OuterConfig
 from peer.replica.checkpointer import Checkpointer
 from peer.replica.replica import Replica
 from peer.replica.validator import Validator
 from peer.replica.weights_view import WeightsView
-from peer.run import Run
+from peer.run import OuterConfig, Run
 from peer.statesync.replacement import Group
 from peer.statesync.replacer import StateReplacer
 from peer.storage import checkpoint, checkpoint_list

@@ -12,6 +12,7 @@ from peer.core.amendment import Amendment
 from peer.errors import ConfigError
 from peer.membership import organizer
 from peer.membership.amendment_store import AmendmentStore
+from peer.statesync.rollback import pin_checkpoint
 from peer.storage import checkpoint_list
 from peer.storage.home import Home
 
@@ -252,7 +253,7 @@ class Amend(Fault):
                 nearest = min(rounds, key=lambda each: abs(present - self.amount - each), default=0)
                 entry = checkpoint_list.select(home.path, str(nearest))
                 amendment = organizer.with_rollback(draft, run, entry.round, entry.sha256, organizer.own_peer_id(home))
-                organizer.pin_checkpoint(home, run, entry.path)
+                pin_checkpoint(home, run, entry.path)
                 return amendment
 
 

@@ -36,7 +36,7 @@ from peer.lm.models.tokenizer import load_tokenizer
 from peer.lm.trainer import Trainer
 from peer.monitoring.event_log import KEPT_FILES, LIMIT_BYTES
 from peer.monitoring.events import TaskInfo
-from peer.optim.inner import ScheduleConfig
+from peer.optim.schedule import ScheduleConfig
 from peer.run import RESTRICTED
 from peer.simulation.memory_network import MemoryNetwork
 from peer.statesync import run_config

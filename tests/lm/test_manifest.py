@@ -17,8 +17,7 @@ from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.lm.models import configs, tokenizer
 from peer.optim.inner import InnerConfig
-from peer.optim.outer_rule import OuterConfig
-from peer.run import SIGNED_PREFIX
+from peer.run import SIGNED_PREFIX, OuterConfig
 
 NANO = 'model = "gpt-nano"\n'
 

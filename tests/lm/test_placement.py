@@ -15,7 +15,7 @@ from peer.lm.models import causal_lm
 from peer.lm.models.configs import resolve_config
 from peer.lm.placement import Placement, choose_placement, pass_bytes, state_sizes
 from peer.lm.trainer import Trainer
-from peer.optim.adamw import is_hidden_matrix
+from peer.optim.orthogonalization import is_hidden_matrix
 from tests.support.local_training import (
     LocalPeer,
     assert_equal,

@@ -20,8 +20,8 @@ from peer.lm.models import causal_lm
 from peer.lm.trainer import Trainer, ValidationSet
 from peer.monitoring.events import TaskInfo
 from peer.optim import INNER_OPTIMIZERS
-from peer.optim.inner import lr_factor
-from peer.optim.outer_rule import OuterConfig
+from peer.optim.schedule import lr_factor
+from peer.run import OuterConfig
 from tests.support.local_training import (
     LocalPeer,
     assert_equal,

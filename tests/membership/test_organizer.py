@@ -14,18 +14,12 @@ from peer.core.amendment import Amendment, next_version
 from peer.core.member import Member
 from peer.errors import ConfigError
 from peer.membership.amendment_store import AmendmentStore
-from peer.membership.organizer import (
-    create_run,
-    draft_amendment,
-    organizer_key,
-    present_round,
-    sign_and_save,
-    with_finish,
-)
+from peer.membership.organizer import create_run, draft_amendment, organizer_key, sign_and_save, with_finish
+from peer.monitoring.run_progress import present_round
 from peer.monitoring.status import Status, read_status
 from peer.net.hivemind_node import PORTS_FILE
-from peer.optim.inner import Kind, ScheduleConfig, amended_lr_factor
-from peer.optim.outer_rule import OuterConfig
+from peer.optim.schedule import Kind, ScheduleConfig, amended_lr_factor
+from peer.run import OuterConfig
 from peer.storage.home import Home
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 

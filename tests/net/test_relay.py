@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import grpc.aio
 import pytest
 
-from peer.core.access import make_ticket
+from peer.core.tickets import make_ticket
 from peer.errors import Unreachable
 from peer.identity import Identity
 from peer.net import nat_traversal, relay

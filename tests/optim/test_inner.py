@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.optim.inner import Kind, ScheduleConfig, check_schedule, lr_factor
+from peer.optim.schedule import Kind, ScheduleConfig, check_schedule, lr_factor
 
 COSINE = ScheduleConfig("cosine", 4, 0, 0.1)
 WSD = ScheduleConfig("wsd", 4, 10, 0.1)

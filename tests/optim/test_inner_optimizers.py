@@ -16,7 +16,7 @@ from peer.lm.manifest import Manifest
 from peer.lm.placement import PartwiseOptimizer, state_sizes
 from peer.optim import INNER_OPTIMIZERS
 from peer.optim.inner import InnerConfig
-from peer.optim.muon import COEFFICIENTS, STEPS, orthogonalize
+from peer.optim.orthogonalization import COEFFICIENTS, STEPS, orthogonalize
 from tests.support.local_training import (
     LocalPeer,
     assert_equal,

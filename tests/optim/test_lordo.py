@@ -15,7 +15,6 @@ from transformers.pytorch_utils import Conv1D
 
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.optim.adamw import as_wide, is_hidden_matrix
 from peer.optim.inner import InnerConfig
 from peer.optim.lordo import (
     Lordo,
@@ -25,6 +24,7 @@ from peer.optim.lordo import (
     next_basis,
     rotate,
 )
+from peer.optim.orthogonalization import as_wide, is_hidden_matrix
 from peer.storage import checkpoint
 from tests.support.local_training import (
     LocalPeer,

@@ -16,8 +16,8 @@ from peer.core.scratch import Scratch
 from peer.core.state import State, Tensors
 from peer.optim.inner import InnerConfig
 from peer.optim.outer import local_update_norm, momentum_of, outer_step, reset_to_anchor
-from peer.optim.outer_rule import MAX_DIVERGENCE, Conditions, OuterConfig, OuterSettings, SwarmSpeeds
-from peer.run import ExchangeConfig
+from peer.optim.outer_rule import MAX_DIVERGENCE, Conditions, OuterSettings, SwarmSpeeds, adapt
+from peer.run import ExchangeConfig, OuterConfig
 
 
 def state_of(weights: Tensors) -> State:
@@ -175,7 +175,7 @@ def settle(
     steps_per_sweep = max(1.0, conditions.sweep_steps)
     for _ in range(round(sweeps * steps_per_sweep)):
         divergence += (divergence_per_scale * settings.swarm_lr_scale - divergence) / (2 * steps_per_sweep)
-        settings = config.adapt(settings, replace(conditions, divergence=divergence))
+        settings = adapt(config, settings, replace(conditions, divergence=divergence))
     return settings
 
 
@@ -184,7 +184,7 @@ def test_a_peer_that_is_alone_or_does_not_exchange_trains_plainly(
     conditions: Conditions, before: OuterSettings
 ) -> None:
     for isolated in (replace(conditions, speeds=SwarmSpeeds()), replace(conditions, sweep_steps=math.inf)):
-        settings = AUTO.adapt(before, isolated)
+        settings = adapt(AUTO, before, isolated)
         assert (settings.gain, settings.lr_scale, settings.decay_scale) == (1, 1, 1)
 
 
@@ -195,7 +195,7 @@ def test_every_step_moves_the_mean_equally_far_with_one_gain_and_one_lag(speeds:
     for at, speed in enumerate(speeds):
         swarm = SwarmSpeeds.of(speed, speeds[:at] + speeds[at + 1 :], len(speeds) - 1)
         conditions = Conditions(swarm, 100 * speed, 1e3 * speed, 1e6 * speed, inner_momentum=0.9)
-        everyone.append((speed, OuterConfig(max_lr_scale=100).adapt(START, conditions)))
+        everyone.append((speed, adapt(OuterConfig(max_lr_scale=100), START, conditions)))
     moves = [ExchangeConfig().work_weight(each.speed_scale * speed) * each.lr_scale for speed, each in everyone]
     lags_s = [each.lag_steps / speed for speed, each in everyone]
     for values in (moves, lags_s, [each.gain for _, each in everyone], [each.decay_scale for _, each in everyone]):
@@ -242,12 +242,12 @@ def test_the_total_decay_grows_with_the_root_of_the_fastest_peers_work(
     run_tokens: int, expected: float, slowdown: int
 ) -> None:
     conditions = Conditions(SwarmSpeeds(slowdown=slowdown), 1.0, 1.0, run_tokens / 10 / slowdown, step_work=10)
-    assert OuterConfig(weight_decay_tokens=10_000).adapt(START, conditions).decay_scale == pytest.approx(expected)
+    assert adapt(OuterConfig(weight_decay_tokens=10_000), START, conditions).decay_scale == pytest.approx(expected)
 
 
 def test_peers_with_few_steps_in_the_whole_run_are_weighted_by_their_speed() -> None:
     def work_weight(speed: float) -> float:
-        settings = AUTO.adapt(START, Conditions(SwarmSpeeds(), speed, round_steps=10 * speed, run_steps=100 * speed))
+        settings = adapt(AUTO, START, Conditions(SwarmSpeeds(), speed, round_steps=10 * speed, run_steps=100 * speed))
         return ExchangeConfig().work_weight(settings.speed_scale * speed)
 
     assert work_weight(1.0) == pytest.approx(50 * work_weight(1 / 50))
@@ -261,17 +261,17 @@ def test_a_peer_that_is_slow_because_of_its_small_batches_takes_no_larger_steps(
 
 @given(CONDITIONS, st.sampled_from([START, BRAKED, OuterSettings(swarm_lr_scale=8)]))
 def test_the_settings_stay_within_their_limits(conditions: Conditions, before: OuterSettings) -> None:
-    settings = AUTO.adapt(before, conditions)
+    settings = adapt(AUTO, before, conditions)
     assert 1 - 1e-12 <= settings.gain * settings.swarm_lr_scale <= conditions.speeds.total_weight * (1 + 1e-12)
     assert settings.gain >= 1 >= settings.decay_scale
     assert settings.lr_scale <= AUTO.max_lr_scale
     assert 1 <= settings.lag_steps < math.inf
-    assert OuterConfig().adapt(before, conditions).lr_scale <= 1
+    assert adapt(OuterConfig(), before, conditions).lr_scale <= 1
 
 
 @given(CONDITIONS)
 def test_explicit_settings_are_kept(conditions: Conditions) -> None:
-    settings = OuterConfig(gain=3, lag_rounds=20).adapt(START, conditions)
+    settings = adapt(OuterConfig(gain=3, lag_rounds=20), START, conditions)
     assert (settings.gain, settings.lag_steps) == (3, max(1, 20 * conditions.round_steps))
 
 

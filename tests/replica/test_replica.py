@@ -13,9 +13,8 @@ from torch import Tensor
 
 from peer.core.member import Claims, Member
 from peer.core.state import State
-from peer.optim.outer_rule import OuterConfig
 from peer.replica.replica import Replica
-from peer.run import Run
+from peer.run import OuterConfig, Run
 from peer.storage import checkpoint
 
 RUN = Run("test", rounds=10_000, inner_steps=16)

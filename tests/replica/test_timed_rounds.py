@@ -2,7 +2,7 @@
 
 from peer import Run
 from peer.core.state import State
-from peer.optim.inner import ScheduleConfig
+from peer.optim.schedule import ScheduleConfig
 from peer.replica.round_clock import RoundClock
 
 RUN = Run("timed", rounds=100, round_seconds=10.0, schedule=ScheduleConfig(warmup_rounds=2))

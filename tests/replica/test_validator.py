@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from peer.core.validation import Validation, ValidationMonitor
+from peer.core.validation import Validation
 from peer.errors import Cancelled
+from peer.replica.loss_monitor import ValidationMonitor
 from peer.replica.validator import Validator
 from peer.run import Run
 from tests.support.manual_replica import ManualReplica

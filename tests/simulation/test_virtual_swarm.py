@@ -16,7 +16,7 @@ from peer.errors import ConfigError
 from peer.lm.agreement import relative_distance
 from peer.monitoring.events import EventRecord
 from peer.optim.outer import local_update_norm
-from peer.optim.outer_rule import OuterConfig
+from peer.run import OuterConfig
 from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change, Link, Links
 from tests.support.virtual_swarm import (

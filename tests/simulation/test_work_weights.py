@@ -18,8 +18,7 @@ from peer.averaging.partners import MAX_PREFERENCE, PeerScores, choose_partner
 from peer.core.member import Member
 from peer.core.token_count import partner_pull
 from peer.monitoring.events import EventRecord
-from peer.optim.outer_rule import OuterConfig
-from peer.run import ExchangeConfig
+from peer.run import ExchangeConfig, OuterConfig
 from peer.simulation.memory_network import Connection
 from peer.simulation.network_model import Link, Links
 from tests.support.tensors import Pair, normal

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from peer.core.access import make_ticket
 from peer.core.member import Member
+from peer.core.tickets import make_ticket
 from peer.errors import ConfigError, Unreachable
 from peer.identity import Identity
 from peer.lm.manifest import Manifest

@@ -22,7 +22,7 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.trainer import Trainer
 from peer.monitoring.events import EventRecord
-from peer.optim.outer_rule import OuterConfig
+from peer.run import OuterConfig
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.storage import checkpoint
 

@@ -16,8 +16,8 @@ from peer.lm.data.sampler import Cursor, Sequences
 from peer.lm.data.token_files import Corpus
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.optim.inner import lr_factor
-from peer.optim.outer_rule import OuterConfig
+from peer.optim.schedule import lr_factor
+from peer.run import OuterConfig
 from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change, Links
 from peer.simulation.virtual_peers import MIN_SHARDS, World

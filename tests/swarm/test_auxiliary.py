@@ -13,9 +13,8 @@ import pytest
 import torch
 
 from peer.averaging.matchmaker import AMPLE_SHARE, LIMITED_SHARE
-from peer.optim.outer_rule import OuterConfig
 from peer.replica.auxiliary import auxiliary_weight
-from peer.run import ExchangeConfig
+from peer.run import ExchangeConfig, OuterConfig
 from peer.simulation.virtual_runtime import run_virtual
 from tests.support.auxiliary_swarm import RUN, SERVERS, AuxiliarySwarm
 

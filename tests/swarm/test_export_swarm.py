@@ -14,7 +14,7 @@ from transformers import AutoModelForCausalLM
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.membership import member_list
-from peer.optim.inner import ScheduleConfig
+from peer.optim.schedule import ScheduleConfig
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.process_swarm import ProcessSwarm, run_peer

@@ -15,7 +15,7 @@ from peer.core.state import State
 from peer.core.version import PROTOCOL
 from peer.monitoring.status import fold
 from peer.net.base import IncomingStream
-from peer.optim.outer_rule import OuterConfig
+from peer.run import OuterConfig
 from peer.simulation.memory_network import Connection
 from peer.storage import checkpoint, checkpoint_list
 from peer.storage.home import Home

@@ -19,7 +19,7 @@ from peer.lm.manifest import Manifest
 from peer.membership import organizer
 from peer.membership.amendment_store import AmendmentStore
 from peer.monitoring.status import fold
-from peer.optim.inner import ScheduleConfig
+from peer.optim.schedule import ScheduleConfig
 from peer.storage import checkpoint, checkpoint_list
 from peer.storage.home import Home
 from tests.support.fake_donor import FakeDonor

@@ -23,7 +23,7 @@ from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
 from peer.membership.member_list import MemberList
 from peer.membership.organizer import with_finish, with_rounds, with_tokens
-from peer.optim.inner import ScheduleConfig
+from peer.optim.schedule import ScheduleConfig
 from peer.simulation.memory_network import MemoryNetwork
 from tests.support.join_command import start
 from tests.support.manual_replica import ManualReplica

@@ -1,0 +1,73 @@
+"""Orthogonalization of the updates of hidden matrices, which Muon and the outer step have in common."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import TypeVar
+
+import torch
+from torch import Tensor
+
+Key = TypeVar("Key")
+
+COEFFICIENTS = (3.4445, -4.775, 2.0315)
+STEPS = 5
+EPSILON = 1e-7
+"""`COEFFICIENTS`, `STEPS` and `EPSILON` match the defaults of `torch.optim.Muon`."""
+
+MAX_BATCH_ELEMENTS = 1 << 23
+"""Maximum number of elements in a batch of matrices that are orthogonalized together. This limits memory usage."""
+
+_HIDDEN = re.compile(r"(?:.*\.)?\d+\..+\.weight")
+
+
+def is_hidden_matrix(name: str, shape: tuple[int, ...]) -> bool:
+    """Return whether a parameter is a matrix of a numbered layer, such as "transformer.h.0.attn.c_attn.weight".
+
+    Embeddings and output heads are not considered hidden matrices, even if they are numbered ("lm_heads.0.weight").
+    """
+    return len(shape) == 2 and _HIDDEN.fullmatch(name) is not None
+
+
+def as_wide(matrix: Tensor) -> Tensor:
+    """Return a view of the matrix, transposed if necessary so that it has no more rows than columns."""
+    return matrix if matrix.shape[0] <= matrix.shape[1] else matrix.mT
+
+
+def batch_by_shape(matrices: Mapping[Key, Tensor]) -> Iterator[list[Key]]:
+    """Yield the keys of batches of matrices that have the same shape up to a transposition."""
+    by_shape = defaultdict(list)
+    for key, matrix in matrices.items():
+        by_shape[min(matrix.shape), max(matrix.shape)].append(key)
+    for (rows, columns), keys in by_shape.items():
+        count = max(1, MAX_BATCH_ELEMENTS // (rows * columns))
+        for start in range(0, len(keys), count):
+            yield keys[start : start + count]
+
+
+def orthogonalize(matrices: Tensor, dtype: torch.dtype) -> Tensor:
+    """Approximately orthogonalize a batch of matrices using Newton-Schulz iteration.
+
+    Args:
+        matrices: A float32 tensor of shape (batch, rows, columns).
+        dtype: Data type used for the computation and the result. The matrices are normalized first, so the range of
+            float16 is sufficient.
+    """
+    is_tall = matrices.shape[1] > matrices.shape[2]
+    norms = torch.linalg.vector_norm(matrices, dim=(1, 2), keepdim=True).clamp(min=EPSILON)
+    wide: Tensor = ((matrices.mT if is_tall else matrices) / norms).to(dtype)
+    a, b, c = COEFFICIENTS
+    for _ in range(STEPS):
+        gram = wide @ wide.mT
+        wide = torch.baddbmm(wide, torch.baddbmm(gram, gram, gram, beta=b, alpha=c), wide, beta=a)
+    return wide.mT if is_tall else wide
+
+
+def matmul_dtype(device: torch.device) -> torch.dtype:
+    """Return a dtype that the device's tensor cores support, or float32 if it has none."""
+    major = torch.cuda.get_device_capability(device)[0] if device.type == "cuda" else 0
+    if major >= 8:
+        return torch.bfloat16
+    return torch.float16 if major == 7 else torch.float32
