@@ -4,7 +4,7 @@
 # make test-all  also run the slow tests: real processes, containers, the README and the tutorial
 # make site      build the documentation into build/site, and check its links
 # make docs      regenerate docs/cli.md from --help
-# make wire      regenerate peer/wire/ from proto/
+# make wire      regenerate peer/net/wire/ from proto/
 # make lock      regenerate the hashed requirements of the container image
 # make clean     remove .venv and all build output
 #
@@ -71,8 +71,8 @@ lock:
 wire:
 	$(PYTHON) -m venv --clear build/wire
 	build/wire/bin/pip install -q $(foreach requirement,$(PROTOC),'$(requirement)')
-	build/wire/bin/python -m grpc_tools.protoc -Ipeer/wire=proto \
-		--python_out=. --pyi_out=. --grpc_python_out=. peer/wire/peer.proto
+	build/wire/bin/python -m grpc_tools.protoc -Ipeer/net/wire=proto \
+		--python_out=. --pyi_out=. --grpc_python_out=. peer/net/wire/peer.proto
 
 clean:
 	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -24,7 +24,7 @@ import torch
 from benchmarks.harness import ROOT, Report, log, run_benchmark
 from benchmarks.poison import disable_protection
 from peer.averaging.clipping import DeltaClipper
-from peer.optim import outer_rule
+from peer.replica import outer_rule
 from peer.replica.replica import Replica
 from peer.simulation.config import experiment
 from peer.simulation.runner import Simulation, load_corpus

@@ -25,11 +25,11 @@ import peer
 from benchmarks.harness import PEER, ROOT, BenchmarkError, Report, appoint_auxiliary, log, run_benchmark
 from peer.averaging.matchmaker import LIMITED_SHARE
 from peer.averaging.slices import MAX_SLICES
+from peer.events import EventRecord
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.monitoring.events import EventRecord
 from peer.net.hivemind_node import reserved_port
-from peer.storage.home import Home
+from peer.system.home import Home
 
 STEP_S = 2.0
 TIMEOUT_S = 1800.0

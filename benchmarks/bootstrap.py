@@ -25,11 +25,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
 from benchmarks.harness import STARTUP_TIMEOUT_S, BenchmarkError, Report, log, run_benchmark
-from peer.identity import Identity
 from peer.net.addresses import Multiaddr, parse_multiaddr
 from peer.net.dht_time import DhtClock
 from peer.net.hivemind_node import HivemindNode
-from peer.storage.home import Home
+from peer.net.identity import Identity
+from peer.system.home import Home
 from peer.system.subprocesses import ChildProcesses
 
 TIMEOUT_S = 60.0

@@ -25,15 +25,15 @@ import zstandard
 from pyarrow import parquet
 
 from benchmarks.harness import Report, log, run_benchmark, run_in_process
+from peer.events import TaskInfo
 from peer.lm.data import token_files
 from peer.lm.data.loader import Mixture, SourceLoader
 from peer.lm.data.sampler import Cursor
 from peer.lm.device import Backend
-from peer.lm.gradient_accumulation import GradientAccumulator
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, tokenizer
-from peer.lm.trainer import Trainer
-from peer.monitoring.events import TaskInfo
+from peer.lm.training.gradient_accumulation import GradientAccumulator
+from peer.lm.training.trainer import Trainer
 from tests.support.fake_huggingface_hub import serve_hub
 from tests.support.local_training import LocalPeer
 

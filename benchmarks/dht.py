@@ -24,13 +24,13 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a sc
 import psutil
 
 from benchmarks.harness import BenchmarkError, Report, log, run_benchmark
-from peer.core.liveness import LIFE_S
-from peer.core.member import Member
-from peer.identity import Identity
 from peer.net.addresses import parse_multiaddr, with_key
 from peer.net.dht import dht_key, sign_record
 from peer.net.dht_time import DhtClock
 from peer.net.hivemind_node import HivemindNode
+from peer.net.identity import Identity
+from peer.net.records.liveness import LIFE_S
+from peer.net.records.member import Member
 
 REPLACED = 0.1
 """Fraction of nodes that are killed and replaced."""

@@ -27,14 +27,14 @@ from torch import Tensor
 
 from benchmarks.harness import BenchmarkError, EmulatedPeer, EmulatedSwarm
 from peer import Optimizer
-from peer.core.state import copy_tensors, state_of
-from peer.daemon.config import Config
-from peer.daemon.setup import set_up_training
+from peer.events import TaskInfo
+from peer.lm.daemon.config import Config
+from peer.lm.daemon.setup import set_up_training
 from peer.lm.manifest import Manifest
-from peer.monitoring.events import TaskInfo
+from peer.replica.checkpoints import checkpoint
 from peer.replica.replica import Replica
-from peer.storage import checkpoint
-from peer.storage.home import Home
+from peer.replica.state import copy_tensors, state_of
+from peer.system.home import Home
 
 COMMAND = (sys.executable, "-m", "benchmarks.diloco_baseline")
 ALL_REDUCE_TIMEOUT_S = 900.0

@@ -28,14 +28,14 @@ from peer.averaging.delta import Delta, ExchangeLayout, SlicedModel
 from peer.averaging.exchange_driver import MIN_FRAME_BYTES
 from peer.averaging.negotiation import EXCHANGE_ID_BYTES
 from peer.averaging.protocol import MAX_FRAME_BYTES, ExchangeProtocol
-from peer.core.state import Tensors, shapes_of
-from peer.core.version import PROTOCOL
 from peer.lm.data.token_files import load_corpus
-from peer.lm.lora import LoraConfig
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.models.configs import resolve_config
-from peer.wire.peer_pb2 import Answer, Message, Offer, Summary
+from peer.lm.models.lora import LoraConfig
+from peer.net.version import PROTOCOL
+from peer.net.wire.peer_pb2 import Answer, Message, Offer, Summary
+from peer.replica.state import Tensors, shapes_of
 
 MIN_YIELD = 0.28
 CODEC = "modulo"

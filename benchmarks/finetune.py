@@ -26,17 +26,17 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, BitsAndBytesConfig
 
 from benchmarks.harness import EmulatedSwarm, Report, log, run_benchmark
-from peer.daemon.run_data import pin_corpus
-from peer.identity import Identity
+from peer.lm.daemon.run_data import pin_corpus
 from peer.lm.data.token_files import load_corpus
 from peer.lm.definition import MAX_WARMUP_SHARE
-from peer.lm.loading import checkpoint_weights
+from peer.lm.export.loading import checkpoint_weights
+from peer.lm.export.model_folder import write_model
 from peer.lm.manifest import Manifest
-from peer.lm.model_folder import write_model
 from peer.lm.models import hub
 from peer.lm.models.chat import PADDING, split_windows
-from peer.optim.schedule import lr_factor
-from peer.storage.home import Home
+from peer.net.identity import Identity
+from peer.run.schedule import lr_factor
+from peer.system.home import Home
 from tests.wan import Line
 
 BASE = Path("hf:HuggingFaceTB/SmolLM2-135M-Instruct")

@@ -29,14 +29,14 @@ import psutil
 import torch
 
 from peer.errors import ConfigError
-from peer.membership import invitations, organizer
-from peer.membership.amendment_store import AmendmentStore
-from peer.monitoring.event_log import Tail
-from peer.monitoring.events import EventRecord
+from peer.events import EventRecord
 from peer.net.join_link import JoinLink
-from peer.run import Run
-from peer.storage.home import Home
+from peer.run import invitations, organizer
+from peer.run.amendment_store import AmendmentStore
+from peer.run.definition import Run
 from peer.system.cpu import release_freed_memory
+from peer.system.event_log import Tail
+from peer.system.home import Home
 from peer.system.subprocesses import ChildProcess, core_count
 from tests.wan import Line, Lines, Wan
 
@@ -367,7 +367,7 @@ def padded_steps(step_s: float) -> AbstractContextManager[object]:
         end_s = max(end_s + step_s, time.monotonic() - step_s) if end_s else time.monotonic() + step_s
         time.sleep(max(0.0, end_s - time.monotonic()))
 
-    return patch("peer.lm.gradient_accumulation.GradientAccumulator.wait_for_forward", wait)
+    return patch("peer.lm.training.gradient_accumulation.GradientAccumulator.wait_for_forward", wait)
 
 
 def unix_s(event: EventRecord) -> float:

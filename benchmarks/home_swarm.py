@@ -43,16 +43,16 @@ from benchmarks.harness import (
 )
 from peer import SwarmConfig, create_run
 from peer.cli.main import main as run_peer
-from peer.daemon.run_data import pin_corpus
+from peer.lm.daemon.run_data import pin_corpus
 from peer.lm.data.sampler import heldout_batches
-from peer.lm.evaluation import HeldOutComparison
 from peer.lm.models import causal_lm
+from peer.lm.training.evaluation import HeldOutComparison
 from peer.net.hivemind_node import save_ports
+from peer.replica.checkpoints import checkpoint
 from peer.simulation.config import SWEEP_BITS, Experiment, Grid
 from peer.simulation.network_model import Link
 from peer.simulation.runner import HELDOUT_TOKENS, Simulation, load_corpus
-from peer.storage import checkpoint
-from peer.storage.home import Home
+from peer.system.home import Home
 from tests.wan import Line
 
 GRID = ROOT / "benchmarks" / "grids" / "home_swarm.toml"

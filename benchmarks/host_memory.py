@@ -22,9 +22,9 @@ import torch
 
 from benchmarks.harness import PEER, ROOT, BenchmarkError, Report, log, run_benchmark
 from peer.lm.device import Backend
-from peer.lm.host_memory import export_need, training_need
 from peer.lm.manifest import Manifest
 from peer.lm.models.configs import preset_names
+from peer.lm.training.host_memory import export_need, training_need
 
 CPU = Backend(torch.device("cpu"))
 GPU = Backend(torch.device("cuda"), torch.bfloat16)

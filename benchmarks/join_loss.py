@@ -19,14 +19,14 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
 from benchmarks.harness import Report, log, run_benchmark
-from peer.core.state import State
 from peer.lm.data.sampler import heldout_batches
-from peer.lm.evaluation import mean_loss
 from peer.lm.manifest import Manifest
-from peer.optim import INNER_OPTIMIZERS
-from peer.optim.schedule import ScheduleConfig
+from peer.lm.optim import INNER_OPTIMIZERS
+from peer.lm.training.evaluation import mean_loss
 from peer.replica.replica import Replica
-from peer.run import OuterConfig
+from peer.replica.state import State
+from peer.run.definition import OuterConfig
+from peer.run.schedule import ScheduleConfig
 from peer.simulation.config import Experiment
 from peer.simulation.runner import Simulation, load_corpus
 from peer.simulation.virtual_peers import World

@@ -18,14 +18,14 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a sc
 import torch
 
 from benchmarks.harness import Report, log, run_benchmark
-from peer.core.state import shapes_of
-from peer.lm.lora import LoraConfig
 from peer.lm.manifest import LORA_LENGTH, Manifest
 from peer.lm.models.causal_lm import build_on_meta, trained_parameters
+from peer.lm.models.lora import LoraConfig
 from peer.lm.models.quantization import frozen_bytes
-from peer.lm.placement import DESKTOP_BYTES, SPARE_BYTES, choose_placement, pass_bytes, state_sizes
-from peer.optim import INNER_OPTIMIZERS
-from peer.optim.inner import InnerConfig
+from peer.lm.optim import INNER_OPTIMIZERS
+from peer.lm.optim.config import InnerConfig
+from peer.lm.training.placement import DESKTOP_BYTES, SPARE_BYTES, choose_placement, pass_bytes, state_sizes
+from peer.replica.state import shapes_of
 
 MODELS = ("gpt-125m", "gpt-350m", "gpt-720m")
 CARDS = (8, 12, 16, 24)

@@ -39,23 +39,23 @@ from peer.averaging.delta import Batch
 from peer.averaging.exchange import Exchange
 from peer.averaging.trust import PartnerTrust
 from peer.cli.main import main as run_peer
-from peer.core.member import Member
-from peer.core.state import Tensors
-from peer.daemon import local_swarm
-from peer.daemon.local_swarm import LocalPeer
 from peer.errors import ProtocolError
-from peer.lm.evaluation import mean_loss
-from peer.monitoring.events import EventRecord
+from peer.events import EventRecord
+from peer.lm.daemon import local_swarm
+from peer.lm.daemon.local_swarm import LocalPeer
+from peer.lm.training.evaluation import mean_loss
 from peer.net.base import IncomingStream
+from peer.net.memory_network import Connection, MemoryNetwork
+from peer.net.records.member import Member
+from peer.net.wire.peer_pb2 import Offer
 from peer.replica.replica import Replica
+from peer.replica.state import Tensors
 from peer.simulation.config import experiment
-from peer.simulation.memory_network import Connection, MemoryNetwork
 from peer.simulation.runner import Simulation, load_corpus
 from peer.simulation.virtual_swarm import AuxiliaryPeer, SwarmPeer, VirtualSwarm
-from peer.storage.home import Home
 from peer.system import runtime
+from peer.system.home import Home
 from peer.system.subprocesses import core_count, exit_with_parent
-from peer.wire.peer_pb2 import Offer
 
 PEERS, DISHONEST = 8, 2
 HONEST = PEERS - DISHONEST

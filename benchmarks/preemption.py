@@ -19,10 +19,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a sc
 
 from benchmarks.harness import POLL_S, STARTUP_TIMEOUT_S, BenchmarkError, Report, log, run_benchmark
 from peer.errors import ConfigError
-from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.monitoring.status import Status, read_status
-from peer.storage.home import Home
+from peer.net.identity import Identity
+from peer.system.home import Home
 from peer.system.subprocesses import ChildProcess, ChildProcesses
 
 LIMIT_S = 20.0

@@ -23,15 +23,15 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
 from benchmarks.harness import BenchmarkError, Report, log, run_benchmark
-from peer.daemon.local_swarm import heldout_tokens
 from peer.errors import Unreachable
-from peer.identity import Identity
-from peer.lm.evaluation import measure_losses
+from peer.lm.daemon.local_swarm import heldout_tokens
 from peer.lm.manifest import Manifest
+from peer.lm.training.evaluation import measure_losses
 from peer.net.base import Stream
+from peer.net.identity import Identity
 from peer.net.network import Endpoint, InternetNetwork
-from peer.storage import checkpoint
-from peer.wire.peer_pb2 import Ack, Frame, Message
+from peer.net.wire.peer_pb2 import Ack, Frame, Message
+from peer.replica.checkpoints import checkpoint
 from tests.support.nat_topology import Nat, NatTopology, Node, missing_requirement
 from tests.support.process_swarm import ProcessSwarm
 

@@ -29,16 +29,15 @@ import psutil
 import torch
 
 from benchmarks.harness import ROOT, BenchmarkError, Report, log, run_benchmark, unix_s
+from peer.events import EventRecord
 from peer.lm.data.sampler import heldout_batches
 from peer.lm.data.token_files import load_corpus
-from peer.lm.evaluation import HeldOutComparison
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.monitoring import event_log
-from peer.monitoring.events import EventRecord
-from peer.storage import checkpoint
-from peer.storage.home import Home
-from peer.system import toml
+from peer.lm.training.evaluation import HeldOutComparison
+from peer.replica.checkpoints import checkpoint
+from peer.system import event_log, toml
+from peer.system.home import Home
 from tests.support.nat_topology import Nat, Node, missing_requirement, put_behind
 from tests.support.process_swarm import Processes
 from tests.wan import Line, Lines, Wan

@@ -30,11 +30,11 @@ from matplotlib.figure import Figure
 from benchmarks.harness import BenchmarkError, Report, log, run_benchmark
 from peer.averaging.neighbors import Neighbors
 from peer.averaging.partners import PeerScores, choose_partner
-from peer.core.liveness import LIFE_S, refresh_interval_s
-from peer.core.member import Member
 from peer.errors import Refusal
 from peer.membership.sampling import PeerSample
 from peer.net.dht_keys import MAX_PER_KEY, SwarmSize, key_of
+from peer.net.records.liveness import LIFE_S, refresh_interval_s
+from peer.net.records.member import Member
 
 SIZES, SMALLEST = (100, 1000, 10_000), 2
 RECORD_BYTES = 421

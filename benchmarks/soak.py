@@ -30,12 +30,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a sc
 
 from benchmarks.harness import STARTUP_TIMEOUT_S, BenchmarkError, Report, log, padded_steps, run_benchmark, unix_s
 from peer.cli.main import main as run_peer
-from peer.lm.evaluation import WeightSpread
+from peer.events import EventRecord
 from peer.lm.manifest import Manifest
-from peer.monitoring import event_log
-from peer.monitoring.events import EventRecord
-from peer.storage import checkpoint
-from peer.storage.home import Home
+from peer.lm.training.evaluation import WeightSpread
+from peer.replica.checkpoints import checkpoint
+from peer.system import event_log
+from peer.system.home import Home
 from peer.system.subprocesses import ChildProcess, exit_with_parent, start_peer
 
 ROUND_S = 10.0

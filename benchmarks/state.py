@@ -41,15 +41,15 @@ from benchmarks.harness import (
     run_benchmark,
     run_in_process,
 )
-from peer.core.validation import Validation
-from peer.monitoring.events import EventRecord
-from peer.run import ExchangeConfig
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.events import EventRecord
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.net.records.validation import Validation
+from peer.replica.checkpoints import staging
+from peer.run.definition import ExchangeConfig
 from peer.statesync import blocks
-from peer.storage import staging
 from peer.system import memory
 from peer.system.cpu import release_freed_memory
-from peer.units import counted
+from peer.system.units import counted
 from tests.wan import Line
 
 MILLIONS = 720
@@ -401,7 +401,7 @@ def run_joiner(millions: int, home: str, settings: dict[str, Any]) -> None:
         return 1 + float(torch.stack(errors).mean())
 
     with (
-        patch("peer.replica.checkpointer.Checkpointer.save_in_background"),
+        patch("peer.replica.checkpoints.checkpointer.Checkpointer.save_in_background"),
         peer.Swarm(JOIN_RUN, home, organize=False, on_event=report, **settings) as swarm,
     ):
         with measured("join") as row:

@@ -26,14 +26,14 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from benchmarks.harness import Report, alternate, log, ratio_with_spread, run_benchmark
-from peer.daemon.config import Config
-from peer.daemon.setup import set_up_training
+from peer.events import TaskInfo
+from peer.lm.daemon.config import Config
+from peer.lm.daemon.setup import set_up_training
 from peer.lm.device import Backend
 from peer.lm.manifest import Manifest
 from peer.lm.models.causal_lm import build_on_meta, config_settings
 from peer.lm.models.loss import NextTokenLoss, fuse_rms_norms
-from peer.monitoring.events import TaskInfo
-from peer.storage.home import Home
+from peer.system.home import Home
 from tests.support.local_training import LocalPeer
 
 TRACED = ("gpt2-124m", "gpt-125m")

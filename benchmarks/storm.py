@@ -31,14 +31,14 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a sc
 import numpy as np
 
 from benchmarks.harness import EmulatedPeer, EmulatedSwarm, Report, log, run_benchmark, unix_s
-from peer.core.state import Tensors
-from peer.daemon.local_swarm import heldout_tokens
 from peer.errors import ConfigError, PeerError
-from peer.lm.evaluation import WeightSpread, measure_losses
+from peer.events import EventRecord
+from peer.lm.daemon.local_swarm import heldout_tokens
 from peer.lm.manifest import Manifest
-from peer.monitoring.events import EventRecord
-from peer.storage import checkpoint
-from peer.storage.home import Home
+from peer.lm.training.evaluation import WeightSpread, measure_losses
+from peer.replica.checkpoints import checkpoint
+from peer.replica.state import Tensors
+from peer.system.home import Home
 from tests.wan import Line
 from tests.wan.forecast import Fault, forecast
 

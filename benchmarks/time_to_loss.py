@@ -29,11 +29,11 @@ from benchmarks.harness import (
     training_totals,
     unix_s,
 )
-from peer.core.state import Tensors
-from peer.daemon.local_swarm import heldout_tokens
-from peer.lm.evaluation import measure_losses
+from peer.lm.daemon.local_swarm import heldout_tokens
 from peer.lm.manifest import Manifest
-from peer.storage import checkpoint
+from peer.lm.training.evaluation import measure_losses
+from peer.replica.checkpoints import checkpoint
+from peer.replica.state import Tensors
 from tests.wan import Line
 
 MODEL = "gpt-nano"

@@ -33,11 +33,11 @@ from benchmarks.harness import (
     run_benchmark,
     run_in_process,
 )
+from peer.events import EventRecord
 from peer.lm.manifest import Manifest
 from peer.lm.models.configs import resolve_config
-from peer.monitoring import event_log
-from peer.monitoring.events import EventRecord
-from peer.storage.home import Home
+from peer.system import event_log
+from peer.system.home import Home
 from peer.system.subprocesses import ChildProcess, ChildProcesses, core_count
 from tests.support.browser import open_browser
 

@@ -17,7 +17,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a sc
 
 from benchmarks.harness import ROOT, BenchmarkError, Report, padded_steps, run_benchmark
 from peer.cli.main import main as run_peer
-from peer.daemon.local_swarm import run_swarm
+from peer.lm.daemon.local_swarm import run_swarm
 from peer.simulation.config import Grid
 from peer.system.subprocesses import exit_with_parent
 

@@ -25,11 +25,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a sc
 
 from benchmarks.harness import STARTUP_TIMEOUT_S, EmulatedPeer, EmulatedSwarm, Report, log, run_benchmark, unix_s
 from peer import Optimizer
-from peer.daemon.config import Config
+from peer.events import EventRecord
+from peer.lm.daemon.config import Config
 from peer.lm.manifest import Manifest
-from peer.lm.trainer import Trainer
-from peer.monitoring.events import EventRecord
-from peer.storage.home import Home
+from peer.lm.training.trainer import Trainer
+from peer.system.home import Home
 from tests.wan import Line
 
 RATES_MBIT = (5.0, 20.0, 100.0)
@@ -143,9 +143,9 @@ def run_daemon(ready: str) -> None:
 
     with (
         patch.object(Trainer, "step", step),
-        patch("peer.lm.trainer.ValidationSet.windows", lambda *_: None),
-        patch("peer.replica.checkpointer.Checkpointer.is_due", False),
-        patch("peer.daemon.daemon.lower_priority", lambda: None),
+        patch("peer.lm.training.trainer.ValidationSet.windows", lambda *_: None),
+        patch("peer.replica.checkpoints.checkpointer.Checkpointer.is_due", False),
+        patch("peer.lm.daemon.daemon.lower_priority", lambda: None),
         patch("peer.averaging.averager.CPU_SHARE", math.inf),
     ):
         peer_main()

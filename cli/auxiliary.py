@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from peer.daemon.config import Config
+from peer.lm.daemon.config import Config
 from peer.system.progress import activity, loading_torch
 from peer.system.signals import exit_process
 
@@ -39,7 +39,7 @@ def command(**flags: Any) -> None:
     printer = Printer(sys.stdout)
     print_messages(Printer(sys.stderr).print if config.json else printer.print)
     with loading_torch():
-        from peer.daemon.auxiliary import main
+        from peer.lm.daemon.auxiliary import main
 
     stop = main(config.link, config, printer.json if config.json else printer.event)
     exit_process(0 if stop is None or stop.saved else 1)

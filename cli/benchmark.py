@@ -28,8 +28,8 @@ def command(device: str, out: TextIO | None) -> None:
     The report contains no personal data, and nothing is uploaded. The exit status is 1 if a check fails.
     """
     with loading_torch():
-        from peer.benchmark.results import write_report
-        from peer.benchmark.runner import choose_gpu, describe_machine, list_checks, run_checks
+        from peer.lm.benchmark.results import write_report
+        from peer.lm.benchmark.runner import choose_gpu, describe_machine, list_checks, run_checks
 
     backend = choose_gpu(device)
     results = []

@@ -9,13 +9,13 @@ from typing import Any
 
 import click
 
-from peer.daemon.config import MODEL, Config
-from peer.identity import Identity
+from peer.lm.daemon.config import MODEL, Config
 from peer.net.addresses import BOOTSTRAP_PORT, is_loopback, parse_multiaddr
+from peer.net.identity import Identity
 from peer.net.join_link import JoinLink
 from peer.net.link_scope import Scope, scope_of
-from peer.storage.home import HOME, RENEW_S, Home
 from peer.system.files import raise_file_limit
+from peer.system.home import HOME, RENEW_S, Home
 from peer.system.signals import run_until_signal
 
 from .help import ADDRESSES, Command, examples, link_argument, option, settings

@@ -10,8 +10,8 @@ from typing import Any
 import click
 
 from peer import __version__
-from peer.daemon.config import MODEL, Config
 from peer.errors import printable
+from peer.lm.daemon.config import MODEL, Config
 from peer.system.progress import loading_torch
 
 from .help import (
@@ -43,7 +43,7 @@ def command(as_json: bool, **flags: Any) -> None:
     """
     config = Config.load(flags)
     with loading_torch():
-        from peer.daemon.diagnostics import Finding, diagnose
+        from peer.lm.daemon.diagnostics import Finding, diagnose
 
     findings: list[Finding] = []
 

@@ -9,14 +9,14 @@ from typing import Any
 
 import click
 
-from peer.daemon.config import Config
 from peer.lm import EVALUATED_TOKENS
+from peer.lm.daemon.config import Config
 from peer.lm.models import hub
-from peer.storage.home import HOME
 from peer.system.files import expand_user
+from peer.system.home import HOME
 from peer.system.progress import activity, loading_torch
 from peer.system.signals import Interrupts, interrupt_main_thread
-from peer.units import size
+from peer.system.units import size
 
 from .help import Command, checkpoint_option, examples, option
 
@@ -62,10 +62,10 @@ def command(
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     Config.of({"device": device})  # Validate the device name.
     with loading_torch():
-        from peer.daemon.run_data import with_validation_data
+        from peer.lm.daemon.run_data import with_validation_data
         from peer.lm.device import choose_device
-        from peer.lm.evaluation import evaluate, heldout_text
-        from peer.lm.loading import load_model
+        from peer.lm.export.loading import load_model
+        from peer.lm.training.evaluation import evaluate, heldout_text
 
     where = choose_device(device)
     found = load_model(expand_user(model or HOME), checkpoint)

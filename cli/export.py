@@ -12,21 +12,21 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from peer.daemon.config import Config
 from peer.errors import PeerError
+from peer.lm.daemon.config import Config
 from peer.membership import member_list
 from peer.net.join_link import PREFIX
-from peer.storage.home import HOME, Home
 from peer.system.cpu import release_freed_memory
+from peer.system.home import HOME, Home
 from peer.system.progress import activity, loading_torch
 from peer.system.signals import Interrupts, interrupt_main_thread
 
 from .help import Command, bootstrap_option, checkpoint_option, examples, home_option, link_argument, option
 
 if TYPE_CHECKING:
+    from peer.lm.export.model_source import ModelSource
+    from peer.lm.export.verification import Verifier
     from peer.lm.manifest import Manifest
-    from peer.lm.model_source import ModelSource
-    from peer.lm.verification import Verifier
 
 logger = logging.getLogger("peer")
 
@@ -86,9 +86,9 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     config, home = _settings(flags)
     with loading_torch():
-        from peer.lm.download import download_base, download_run
+        from peer.lm.daemon.download import download_base, download_run
+        from peer.lm.export.model_folder import check_free, write_model
         from peer.lm.manifest import Manifest
-        from peer.lm.model_folder import check_free, write_model
 
     check_free(out)
     if flags["link"] and config.link:
@@ -123,7 +123,7 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
 def _check_memory(run: Manifest, from_swarm: bool, evaluates: bool, merge: bool) -> None:
     """Raise `ConfigError` if this machine is too small for the export, or warn if too little memory is available."""
     from peer.lm.device import expected_backend
-    from peer.lm.host_memory import export_need
+    from peer.lm.training.host_memory import export_need
 
     has_gpu = evaluates and expected_backend("auto").device.type == "cuda"
     if warning := export_need(run, from_swarm, has_gpu, merge).check():
@@ -134,9 +134,9 @@ def _verified_weights(
     run: Manifest, config: Config, home: Home | None, out: Path, count: int | None, flags: dict[str, Any]
 ) -> ModelSource:
     """Return the weights of a checkpoint, or those that `count` peers agree on, with their measured loss."""
-    from peer.lm.download import client_options
-    from peer.lm.loading import checkpoint_weights
-    from peer.lm.swarm_weights import swarm_weights
+    from peer.lm.daemon.download import client_options
+    from peer.lm.export.loading import checkpoint_weights
+    from peer.lm.export.swarm_weights import swarm_weights
 
     if not (count or flags["link"]):
         found = checkpoint_weights(Home(config.home), run, flags["checkpoint"])
@@ -155,12 +155,12 @@ def _verifier(run: Manifest, config: Config, home: Home | None, data: str | None
     Raises:
         PeerError: If `data` is given and the loss cannot be measured on it.
     """
-    from peer.daemon.run_data import with_validation_data
+    from peer.lm.daemon.download import download_base
+    from peer.lm.daemon.run_data import with_validation_data
     from peer.lm.device import choose_device
-    from peer.lm.download import download_base
-    from peer.lm.evaluation import heldout_text
-    from peer.lm.model_card import describe_data
-    from peer.lm.verification import Verifier, verified_tokens
+    from peer.lm.export.model_card import describe_data
+    from peer.lm.export.verification import Verifier, verified_tokens
+    from peer.lm.training.evaluation import heldout_text
 
     data_home = home or Home(HOME)
     device = choose_device("cpu" if data_home.is_running else "auto")  # Leave the GPU's memory to a running daemon.

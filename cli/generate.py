@@ -12,8 +12,8 @@ from pathlib import Path
 
 import click
 
-from peer.storage.home import HOME
 from peer.system.files import expand_user
+from peer.system.home import HOME
 from peer.system.progress import activity
 from peer.system.signals import Interrupts, interrupt_main_thread
 
@@ -82,7 +82,7 @@ def command(
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     prompt = _read(prompt)
     with activity("loading the model"):  # Not announced, so that a quick run prints nothing but the text.
-        from peer.lm.loading import load_model
+        from peer.lm.export.loading import load_model
         from peer.lm.models.generation import generate_text
 
         found = load_model(expand_user(model or home or HOME))

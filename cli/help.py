@@ -11,8 +11,8 @@ import click
 
 from peer.errors import ConfigError
 from peer.lm.models.configs import preset_names
-from peer.optim import INNER_OPTIMIZERS
-from peer.storage.home import HOME
+from peer.lm.optim import INNER_OPTIMIZERS
+from peer.system.home import HOME
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -9,13 +9,13 @@ from dataclasses import asdict
 
 import click
 
+from peer.monitoring.dashboard.overview import headline, lines, network_lines
 from peer.monitoring.status import read_status
 from peer.net.join_link import JoinLink
-from peer.storage import checkpoint_list, retention
-from peer.storage.checkpoint_list import CheckpointEntry
-from peer.storage.home import HOME, Home
-from peer.units import counted, duration, size
-from peer.web.dashboard import headline, lines, network_lines
+from peer.replica.checkpoints import checkpoint_list, retention
+from peer.replica.checkpoints.checkpoint_list import CheckpointEntry
+from peer.system.home import HOME, Home
+from peer.system.units import counted, duration, size
 
 from .help import Command, home_option, link_argument, option
 
@@ -76,7 +76,7 @@ def id_command(home: str | None) -> None:
 
     The id is derived from the key stored in the home folder. If no key exists, a new key is generated.
     """
-    from peer.identity import Identity
+    from peer.net.identity import Identity
 
     owner = Home(home or HOME)
     owner.create()
@@ -125,7 +125,7 @@ def web_command(link: str | None, home: str | None, host: str, port: int | None)
     """
     if link and home:
         raise click.UsageError("Specify either LINK or --home, but not both.")
-    from peer.web.server import serve_home, serve_run
+    from peer.monitoring.dashboard.server import serve_home, serve_run
 
     if link:
         serve_run(JoinLink.parse(link), host, port)

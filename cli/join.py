@@ -11,14 +11,14 @@ from typing import Any, TextIO
 
 import click
 
-from peer.daemon.config import MODEL, REMEMBERED, Config, forget_options, options_to_remember, reused_options
-from peer.monitoring.events import EventRecord
+from peer.events import EventRecord
+from peer.lm.daemon.config import MODEL, REMEMBERED, Config, forget_options, options_to_remember, reused_options
 from peer.monitoring.wording import STATE_SOURCES
-from peer.storage.home import HOME, Home
 from peer.system.cpu import use_one_arena
+from peer.system.home import HOME, Home
 from peer.system.progress import activity, heartbeat, loading_torch
 from peer.system.signals import exit_process
-from peer.units import counted, describe_epoch, quantity, size
+from peer.system.units import counted, describe_epoch, quantity, size
 
 from .help import (
     Command,
@@ -95,7 +95,7 @@ def command(**flags: Any) -> None:
         logger.info("%s", reused)
     use_one_arena()
     with loading_torch():
-        from peer.daemon.daemon import main
+        from peer.lm.daemon.daemon import main
 
     stop = main(config, printer.json if config.json else printer.event, options_to_remember(config, flags))
     exit_process(0 if stop.saved and stop.verdict != "unconfirmed" else 1)

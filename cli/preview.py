@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from peer.daemon.config import MODEL, Config
+from peer.lm.daemon.config import MODEL, Config
 from peer.system.progress import activity
 from peer.system.signals import Interrupts, interrupt_main_thread
 
@@ -43,7 +43,7 @@ def command(count: int, **flags: Any) -> None:
     """
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     config = Config.load(flags)
-    from peer.daemon.run_data import select_data  # Imported lazily because torch is slow to load.
+    from peer.lm.daemon.run_data import select_data  # Imported lazily because torch is slow to load.
     from peer.lm.data.loader import SourceLoader
     from peer.lm.data.preview import describe_example
     from peer.lm.manifest import Manifest

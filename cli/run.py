@@ -16,26 +16,26 @@ from typing import Any, TextIO, TypeVar
 
 import click
 
-from peer.core.access import ORGANIZER
-from peer.core.amendment import MAX_LR, MAX_ROUNDS, MIN_LR, Amendment
-from peer.core.liveness import LIFE_S
-from peer.core.member import Member
-from peer.daemon.config import MODEL, Config, SavedSettings
 from peer.errors import ConfigError
+from peer.lm.daemon.config import MODEL, Config, SavedSettings
 from peer.lm.definition import Definition
 from peer.lm.machines import parse_group
 from peer.membership import member_list
-from peer.membership.amendment_store import AmendmentStore
 from peer.membership.member_list import require_compatible
 from peer.monitoring.status import OFFLINE_STATES, known_bootstraps, read_status
 from peer.net.addresses import BOOTSTRAP_PORT, MAX_PORT, parse_announce
 from peer.net.base import Network
 from peer.net.join_link import MAX_BOOTSTRAPS, JoinLink
 from peer.net.link_scope import describe_scope, shareable
-from peer.run import Run
-from peer.storage.home import Home
+from peer.net.records.liveness import LIFE_S
+from peer.net.records.member import Member
+from peer.run.access import ORGANIZER
+from peer.run.amendment import MAX_LR, MAX_ROUNDS, MIN_LR, Amendment
+from peer.run.amendment_store import AmendmentStore
+from peer.run.definition import Run
+from peer.system.home import Home
 from peer.system.progress import activity, loading_torch
-from peer.units import counted, duration, quantity
+from peer.system.units import counted, duration, quantity
 
 from .help import Command, examples, model_option, option, settings
 
@@ -69,9 +69,9 @@ def new(file: Path, data: tuple[str, ...], name: str | None, **flags: Any) -> No
     """
     config = Config.load(flags)
     with loading_torch():
-        from peer.daemon.run_data import pin_corpus, pin_paths, plan_length
+        from peer.lm.daemon.run_data import pin_corpus, pin_paths, plan_length
         from peer.lm.manifest import Manifest
-        from peer.membership.organizer import create_run
+        from peer.run.organizer import create_run
 
     run = Manifest.choose(
         config.run, config.model, config.inner, config.init, config.lora, config.serve_base, config.load_in_4bit
@@ -202,7 +202,7 @@ def invite(names: tuple[str, ...], file: TextIO | None, start_over: bool, **flag
     names += tuple(filter(None, map(str.strip, file or ())))
     if not names:
         raise click.UsageError("Specify at least one NAME, or --from FILE.")
-    from peer.membership import invitations
+    from peer.run import invitations
 
     links: dict[str, JoinLink] = {}
 
@@ -222,7 +222,7 @@ def invite(names: tuple[str, ...], file: TextIO | None, start_over: bool, **flag
 
 def _choose_addresses(home: Home, configured: Sequence[str], connected: Sequence[Member]) -> list[str]:
     """Return the DHT nodes for a new link: the bootstrap node, the organizer's peer, and other reachable peers."""
-    from peer.membership.organizer import own_peer_id
+    from peer.run.organizer import own_peer_id
 
     own = shareable(read_status(home).bootstraps) if home.events.exists() else []
     own_id = own_peer_id(home)
@@ -253,7 +253,7 @@ def appoint(address: str, start_over: bool, **flags: Any) -> None:
     host, port = parse_announce(address)
     if port == MAX_PORT:
         raise ConfigError(f"port {port} is too high because the next port is also used; choose a lower port")
-    from peer.membership import invitations
+    from peer.run import invitations
 
     lines: list[str] = []
 
@@ -275,7 +275,7 @@ def appoint(address: str, start_over: bool, **flags: Any) -> None:
 @_options
 def revoke(names: tuple[str, ...], start_over: bool, **flags: Any) -> None:
     """Revoke the invitations of members. Their peers leave the swarm within a minute."""
-    from peer.membership.organizer import with_blocked
+    from peer.run.organizer import with_blocked
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
         revoked = {peer_id: name for peer_id, name in old.access.members.items() if name in {*names} - {ORGANIZER}}
@@ -333,8 +333,8 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
     invitation_only = flags.pop("invitation_only")
     if lengths > 1 or not (lengths or lr or invitation_only is not None):
         raise ConfigError("specify --lr, --invitation-only, or one of --rounds, --tokens and --finish-in")
-    from peer.membership import organizer
     from peer.monitoring.run_progress import present_round, present_tokens
+    from peer.run import organizer
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
         present = present_round(home, run, old, connected, strict=bool(finish_in))
@@ -374,8 +374,8 @@ def rollback(name: str, lr: float | None, finish_in: int | None, start_over: boo
     The local peer must be running, because it serves the weights to the other peers.
     """
     _check_ranges(None, lr, finish_in)
-    from peer.membership import organizer
-    from peer.storage import checkpoint_list
+    from peer.replica.checkpoints import checkpoint_list
+    from peer.run import organizer
 
     with loading_torch():
         from peer.statesync.rollback import pin_checkpoint
@@ -446,7 +446,7 @@ async def _find_peers(network: Network, run: Run) -> list[Member]:
 
 
 def _change_blocked(flags: dict[str, Any], peers: tuple[str, ...], is_blocked: bool, start_over: bool) -> None:
-    from peer.membership.organizer import own_peer_id, resolve_peer_id, with_blocked
+    from peer.run.organizer import own_peer_id, resolve_peer_id, with_blocked
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
         known = {*(each.peer_id for each in connected), *old.access.blocked, *old.access.invited}
@@ -471,7 +471,7 @@ def _publish(
     This function also prints a message that states when the change will take effect.
     """
     run, home, bootstraps = _resolve_run(flags)
-    from peer.membership import organizer
+    from peer.run import organizer
 
     key, own_id = organizer.organizer_key(home, run), organizer.own_peer_id(home)
     click.get_current_context().with_resource(organizer.amendment_lock(home))

@@ -11,8 +11,8 @@ from pathlib import Path
 import click
 
 from peer.errors import ConfigError
-from peer.storage.home import HOME, Home
 from peer.system import files
+from peer.system.home import HOME, Home
 
 from .help import Command, home_option
 

@@ -13,16 +13,16 @@ from pydantic_core import to_json
 from rich.console import Console
 from rich.table import Table
 
-from peer.daemon.config import Config
+from peer.lm.daemon.config import Config
 from peer.system.progress import activity, loading_torch
 from peer.system.signals import Interrupts, interrupt_main_thread
-from peer.units import counted, size
+from peer.system.units import counted, size
 
 from .generate import CONTROLS
 from .help import Command, examples, model_option, option, settings
 
 if TYPE_CHECKING:
-    from peer.daemon.local_swarm import LocalPeer, Report
+    from peer.lm.daemon.local_swarm import LocalPeer, Report
 
 PROMPT, SAMPLE_TOKENS, TEMPERATURE = "The", 200, 0.5
 NEXT_STEPS = """
@@ -51,7 +51,7 @@ def command(peers: int, model: str | None, home: str | None, json: bool, **flags
     """
     config = Config.of(flags)
     with loading_torch():
-        from peer.daemon.local_swarm import run_swarm, swarm_manifest
+        from peer.lm.daemon.local_swarm import run_swarm, swarm_manifest
 
     run = swarm_manifest(model or "", peers, config.rounds, config.data, file=config.run, init=config.init)
     with Interrupts(interrupt_main_thread), ExitStack() as stack:
@@ -90,7 +90,7 @@ def results_table(report: Report) -> Table:
 @activity("generating a sample")
 def sample_text(peer: LocalPeer) -> str:
     """Return one line of text generated from a peer's latest checkpoint."""
-    from peer.lm.loading import load_model
+    from peer.lm.export.loading import load_model
     from peer.lm.models.generation import generate_text
 
     loaded = load_model(peer.home.path)

@@ -21,11 +21,11 @@ from rich.text import Text
 
 from peer.membership import member_list
 from peer.membership.member_list import PeerList
+from peer.monitoring.dashboard.overview import HomeReader, Point, columns, headline, lines, other_peers, peer_rows
 from peer.monitoring.status import Status
-from peer.storage.home import HOME, Home
+from peer.system.home import HOME, Home
 from peer.system.signals import Interrupts, interrupt_main_thread
-from peer.units import duration
-from peer.web.dashboard import HomeReader, Point, columns, headline, lines, other_peers, peer_rows
+from peer.system.units import duration
 
 from .help import Command, home_option
 

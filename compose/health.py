@@ -8,7 +8,7 @@ from pathlib import Path
 
 from peer.errors import ConfigError
 from peer.monitoring.status import read_status
-from peer.storage.home import HOME, Home
+from peer.system.home import HOME, Home
 
 UNHEALTHY_STATES = ("unresponsive", "starting", "stalled")
 """An isolated peer counts as healthy, because its partners may be at fault and a restart would not help."""

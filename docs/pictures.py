@@ -21,8 +21,8 @@ from rich.console import Console
 from peer.cli.top import screen
 from peer.lm.manifest import Manifest
 from peer.membership import member_list
-from peer.storage.home import Home
-from peer.web.dashboard import HomeReader
+from peer.monitoring.dashboard.overview import HomeReader
+from peer.system.home import Home
 from tests.support.browser import open_browser, set_screen
 from tests.support.process_swarm import ProcessSwarm
 

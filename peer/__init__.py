@@ -19,32 +19,32 @@ from typing import TYPE_CHECKING
 __version__ = "0.5.0"
 
 _MODULES = {
-    "Run": "peer.run",
-    "Swarm": "peer.swarm.swarm",
+    "Run": "peer.run.definition",
+    "Swarm": "peer.swarm",
     "Optimizer": "peer.optimizer",
     "Scheduler": "peer.scheduler",
     "ShardSampler": "peer.sampler",
-    "create_run": "peer.membership.organizer",
-    "SwarmConfig": "peer.swarm.config",
-    "ExchangeConfig": "peer.run",
-    "OuterConfig": "peer.run",
-    "ScheduleConfig": "peer.optim.schedule",
+    "create_run": "peer.run.organizer",
+    "SwarmConfig": "peer.node.config",
+    "ExchangeConfig": "peer.run.definition",
+    "OuterConfig": "peer.run.definition",
+    "ScheduleConfig": "peer.run.schedule",
     "PeerError": "peer.errors",
 }
 
 if TYPE_CHECKING:
     from peer import integrations as integrations
     from peer.errors import PeerError as PeerError
-    from peer.membership.organizer import create_run as create_run
-    from peer.optim.schedule import ScheduleConfig as ScheduleConfig
+    from peer.node.config import SwarmConfig as SwarmConfig
     from peer.optimizer import Optimizer as Optimizer
-    from peer.run import ExchangeConfig as ExchangeConfig
-    from peer.run import OuterConfig as OuterConfig
-    from peer.run import Run as Run
+    from peer.run.definition import ExchangeConfig as ExchangeConfig
+    from peer.run.definition import OuterConfig as OuterConfig
+    from peer.run.definition import Run as Run
+    from peer.run.organizer import create_run as create_run
+    from peer.run.schedule import ScheduleConfig as ScheduleConfig
     from peer.sampler import ShardSampler as ShardSampler
     from peer.scheduler import Scheduler as Scheduler
-    from peer.swarm.config import SwarmConfig as SwarmConfig
-    from peer.swarm.swarm import Swarm as Swarm
+    from peer.swarm import Swarm as Swarm
 else:
     __all__ = list(_MODULES)
 

@@ -15,22 +15,22 @@ from dataclasses import replace
 from google.protobuf.message import DecodeError
 
 from peer.errors import ConfigError
-from peer.identity import Identity
 from peer.net.addresses import format_address
 from peer.net.base import Network
 from peer.net.client import refuse_stream
+from peer.net.identity import Identity
 from peer.net.join_link import JoinLink
 from peer.net.network import InternetNetwork
+from peer.net.wire.peer_pb2 import StateHeader
+from peer.node.config import SwarmConfig
+from peer.node.node import Node
 from peer.replica.auxiliary import AuxiliaryReplica
+from peer.replica.checkpoints import checkpoint_list
 from peer.replica.validator import Validator
 from peer.statesync.model_shapes import allocate_state, fetch_shapes
-from peer.storage import checkpoint_list
-from peer.storage.home import Home
-from peer.swarm.config import SwarmConfig
-from peer.swarm.node import Node
-from peer.swarm.swarm import Swarm
+from peer.swarm import Swarm
 from peer.system import files
-from peer.wire.peer_pb2 import StateHeader
+from peer.system.home import Home
 
 logger = logging.getLogger(__name__)
 

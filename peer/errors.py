@@ -7,7 +7,7 @@
     └── Unreachable     a lost connection, or a peer that is unresponsive or offline
 
 Functions that validate a request return a `Refusal` instead of raising an exception. A declined or failed exchange is
-logged as a `peer.monitoring.events.Skip` event.
+logged as a `peer.events.Skip` event.
 """
 
 from __future__ import annotations

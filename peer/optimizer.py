@@ -10,14 +10,14 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
-from peer.core.state import Tensors, all_finite, copy_tensors, hash_model, state_of
 from peer.errors import ConfigError
+from peer.replica.checkpoints import checkpoint
 from peer.replica.frozen import sample_signs
 from peer.replica.model_checks import FrozenGuard, LoadGuard, check_supported, check_unchanged, make_contiguous
 from peer.replica.replica import Offload, Replica
+from peer.replica.state import Tensors, all_finite, copy_tensors, hash_model, state_of
 from peer.replica.validator import EvalFn, Validator, in_eval_mode
-from peer.storage import checkpoint
-from peer.swarm.swarm import Swarm
+from peer.swarm import Swarm
 from peer.system.profiling import profiled
 from peer.system.signals import defer_interrupt
 

@@ -41,14 +41,14 @@ class Target(NamedTuple):
 
 
 TARGETS = (
-    Target("membership/quorum.py", 14, "membership/test_quorum.py swarm/test_verdict.py"),
-    Target("swarm/verdict.py", 5, "swarm/test_verdict.py"),
-    Target("swarm/ending.py", 9, "swarm/test_ending_rules.py library/test_ending.py"),
+    Target("membership/quorum.py", 14, "membership/test_quorum.py node/test_verdict.py"),
+    Target("node/verdict.py", 5, "node/test_verdict.py"),
+    Target("node/ending.py", 9, "node/test_ending_rules.py library/test_ending.py"),
     Target("statesync/replacement.py", 14, "statesync/test_replacement.py"),
     Target("statesync/replacer.py", 4, "statesync/test_replacer.py", ("replace_state", "_follow", "consider")),
     Target("replica/replica.py", 4, "statesync/test_replacer.py", ("load_state", "catch_up", "set_round")),
 )
-OTHER_TESTS = "statesync replica membership swarm library histories"
+OTHER_TESTS = "statesync replica membership run node lm/daemon library histories"
 
 _SWAPS: dict[type[ast.AST], type[ast.AST]] = {
     ast.Lt: ast.LtE,

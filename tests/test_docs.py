@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import get_args
 
 from peer.averaging.protocol import TABLE, Event
-from peer.core.member import Claims, Member
-from peer.core.summary import StateSummary
 from peer.errors import REASONS
+from peer.net.records.member import Claims, Member
+from peer.net.records.summary import StateSummary
+from peer.net.wire.peer_pb2 import DESCRIPTOR
 from peer.simulation.config import ALGORITHMS, SYNCHRONOUS, Graph, Grid
 from peer.simulation.network_model import Links
 from peer.simulation.results import Outcome
-from peer.wire.peer_pb2 import DESCRIPTOR
 from tests.support.markdown import ROOT, rows, section
 
 REASON_POSITIONS = {"Refusal": 0, "ProtocolError": 0, "mark_lost": 0, "Skip": 2}

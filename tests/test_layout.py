@@ -15,43 +15,17 @@ import pytest
 ROOT = Path(__file__).parents[1]
 SOURCES = sorted([*ROOT.glob("peer/**/*.py"), *ROOT.glob("cli/**/*.py")])
 
-CLIENTS = [
-    "cli",  # parse, call, print
-    "benchmark",  # peer benchmark
-    "daemon",  # peer join
-    "simulation",  # many replicas on a virtual clock
-    "integrations",  # transformers, Lightning and notebooks
-    "web",  # the dashboard
-    "lm",  # language models
-]
+CLIENTS = ["cli", "simulation", "lm", "integrations", "monitoring"]
+PUBLIC_MODULES = ["sampler", "scheduler", "optimizer", "auxiliary", "swarm"]
 LAYERS = [
     *CLIENTS,
-    "sampler",  # the library begins here
-    "scheduler",
-    "optimizer",
-    "auxiliary",
-    "swarm",  # wiring and life cycle
-    "statesync",  # what a joining peer downloads
-    "averaging",  # pairwise gossip averaging
-    "membership",  # the live peers, and the access list
-    "replica",  # one copy of the model
-    "run",  # the run definition shared by all peers
-    "monitoring",  # events, status, metrics
-    "net",  # DHT and gRPC
-    "storage",  # on-disk state
-    "optim",  # updates: tensors in, tensors out
-    "core",  # what several packages share
-    "identity",
-    "system",  # the operating system
-    "units",
-    "wire",  # generated from proto/
-    "errors",
+    *PUBLIC_MODULES,
+    *("node", "statesync", "averaging", "replica", "membership", "run", "net", "system", "events", "errors"),
 ]
 """The packages and modules of peer/, top to bottom. Each may import only itself and the entries below it."""
 
 PURE_MODULES = [
     "peer.averaging.clipping",
-    "peer.averaging.trust",
     "peer.averaging.codec",
     "peer.averaging.delta",
     "peer.averaging.divergence",
@@ -63,29 +37,38 @@ PURE_MODULES = [
     "peer.averaging.protocol",
     "peer.averaging.reports",
     "peer.averaging.slices",
-    "peer.core",
-    "peer.lm.agreement",
+    "peer.averaging.trust",
     "peer.lm.data.batch_size",
+    "peer.lm.export.agreement",
+    "peer.lm.export.model_source",
     "peer.lm.machines",
-    "peer.lm.model_source",
     "peer.membership.credits",
     "peer.membership.quorum",
     "peer.membership.sampling",
     "peer.membership.shards",
     "peer.monitoring.upload",
     "peer.net.dht_keys",
+    "peer.net.records",
+    "peer.net.tickets",
+    "peer.net.version",
+    "peer.node.verdict",
+    "peer.replica.checkpoints.retention",
+    "peer.replica.loss_monitor",
+    "peer.replica.scratch",
+    "peer.replica.state",
+    "peer.run.access",
+    "peer.run.amendment",
+    "peer.run.forecast",
     "peer.statesync.blocks",
     "peer.statesync.donors",
     "peer.statesync.quantization",
     "peer.statesync.replacement",
-    "peer.storage.retention",
-    "peer.swarm.verdict",
 ]
 """The modules and whole packages that use no socket, clock, file or global random state."""
 
 PURE_MAY_IMPORT = {
     *PURE_MODULES,
-    *("peer.errors", "peer.units", "peer.wire", "torch", "numpy", "cachetools", "pydantic", "__future__"),
+    *("peer.errors", "peer.system.units", "peer.net.wire", "torch", "numpy", "cachetools", "pydantic", "__future__"),
     *("base64", "bisect", "collections", "contextlib", "dataclasses", "enum", "functools", "hashlib", "heapq"),
     *("hmac", "itertools", "math", "re", "statistics", "struct", "typing", "warnings", "zlib", "peer.__version__"),
 }
@@ -124,7 +107,13 @@ def layer(name: str) -> str | None:
 
 def test_layers_cover_all_packages_and_modules_of_peer() -> None:
     names = {module(path).split(".")[1] for path in SOURCES if module(path) != "peer"}
-    assert names | {"wire"} == set(LAYERS)
+    assert names == set(LAYERS)
+
+
+@pytest.mark.parametrize("path", sorted(ROOT.glob("peer/*/**/__init__.py")), ids=module)
+def test_a_package_says_where_to_start_reading(path: Path) -> None:
+    start = re.search(r"Start with `(\w+)`", ast.get_docstring(ast.parse(path.read_text())) or "")
+    assert path.parent.name == "wire" or (start and path.with_name(f"{start[1]}.py").exists())
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=module)
@@ -139,19 +128,16 @@ def test_imports_run_downward(path: Path) -> None:
 
 LANGUAGE_MODEL_LIBRARIES = {"transformers", "datasets", "tokenizers", "huggingface_hub", "peft"}
 MACHINERY = (
-    *(
-        "peer.swarm.node",
-        "peer.swarm.availability",
-        "peer.swarm.components",
-        "peer.swarm.gate",
-        "peer.swarm.ending",
-        "peer.swarm.request_server",
-        "peer.optim.outer",
-        "peer.net.network",
-        "peer.net.client",
-    ),
-    *("peer.averaging", "peer.statesync", "peer.membership", "peer.replica"),
+    "peer.node",
+    "peer.statesync",
+    "peer.averaging",
+    "peer.replica",
+    "peer.membership",
+    "peer.net.network",
+    "peer.net.client",
 )
+READABLE = ("peer.node.config", "peer.node.download_limits", "peer.replica.checkpoints", "peer.replica.state")
+"""The settings and the files of a peer, which a client may use although they belong to the machinery."""
 
 
 def test_the_library_imports_no_client_and_nothing_about_language_models() -> None:
@@ -165,16 +151,19 @@ def test_the_library_imports_no_client_and_nothing_about_language_models() -> No
 
 
 def test_peer_join_and_the_examples_train_through_the_public_api() -> None:
-    daemon = [path for path in ROOT.glob("peer/daemon/*.py") if path.stem != "diagnostics"]  # that is `peer doctor`
+    daemon = [path for path in ROOT.glob("peer/lm/daemon/*.py") if path.stem not in ("diagnostics", "download")]
     scripts = [*ROOT.glob("examples/*.py"), *ROOT.glob("peer/integrations/*.py")]
-    for path in (*daemon, ROOT / "cli/join.py", ROOT / "peer/lm/trainer.py", *scripts):
-        assert not [name for name in imports(path) if name.startswith(MACHINERY)], path
+    for path in (*daemon, ROOT / "cli/join.py", ROOT / "peer/lm/training/trainer.py", *scripts):
+        assert not [name for name in imports(path) if is_within(name, MACHINERY) and not is_within(name, READABLE)], (
+            path
+        )
         assert not re.search(r"(swarm|optimizer|opt)\.(node|_)", path.read_text()), path
 
 
-@pytest.mark.parametrize(("package", "other"), [("replica", "net"), ("statesync", "averaging")])
+@pytest.mark.parametrize(("package", "other"), [("replica", "peer.net"), ("statesync", "peer.averaging")])
 def test_a_package_is_independent_of_a_lower_one(package: str, other: str) -> None:
-    assert other not in {layer(name) for path in (ROOT / "peer" / package).glob("*.py") for name in imports(path)}
+    names = {name for path in (ROOT / "peer" / package).rglob("*.py") for name in imports(path)}
+    assert not [name for name in names if is_within(name, [other]) and not is_within(name, ["peer.net.records"])]
 
 
 def test_nothing_assigns_to_a_replica_from_outside() -> None:
@@ -215,7 +204,7 @@ def test_a_pure_module_performs_no_io(path: Path) -> None:
 )
 def test_a_network_library_is_imported_in_few_modules(library: str, only: set[str]) -> None:
     users = {module(path) for path in SOURCES if any(name.split(".")[0] == library for name in imports(path))}
-    assert users - {"peer.wire.peer_pb2_grpc"} <= only
+    assert users - {"peer.net.wire.peer_pb2_grpc"} <= only
 
 
 UNPICKLERS = {"pickle", "cPickle", "_pickle", "dill", "cloudpickle", "jsonpickle", "marshal", "shelve", "joblib"}

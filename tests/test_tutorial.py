@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 
 import peer
 from peer.lm.manifest import Manifest
-from peer.monitoring import event_log
+from peer.system import event_log
 from tests.support.memory_swarm import CORPUS
 from tests.support.process_swarm import tiny_config
 from tests.support.shell import Shell, Step, steps

@@ -15,14 +15,14 @@ from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.pacing import Pacer
 from peer.averaging.partners import LONGEST_REST_S
 from peer.averaging.reports import Report, find_suspects, median_report
-from peer.core.liveness import is_fresh
-from peer.core.summary import StateSummary
-from peer.core.token_count import partner_pull
 from peer.errors import Refusal
 from peer.membership.member_list import MemberList
+from peer.net.records.liveness import is_fresh
+from peer.net.records.summary import StateSummary
+from peer.net.records.token_count import partner_pull
+from peer.net.wire.peer_pb2 import Offer
 from peer.replica.auxiliary import AuxiliaryReplica
 from peer.replica.replica import Replica
-from peer.wire.peer_pb2 import Offer
 
 MAX_TURNS = 4
 """A partner's offers have low priority until this many other exchanges, or one per two live peers, have completed."""

@@ -44,22 +44,22 @@ from peer.averaging.pacing import BandwidthBudget, Pacer
 from peer.averaging.partners import PeerScores
 from peer.averaging.protocol import ExchangeProtocol
 from peer.averaging.trust import Effect, PartnerTrust
-from peer.core.member import Claims, Member
-from peer.core.state import shapes_of
-from peer.core.summary import StateSummary
-from peer.core.token_count import partner_pull
-from peer.core.version import PROTOCOL
 from peer.errors import ProtocolError, Refusal, RelayBusy, Unreachable
 from peer.membership.member_list import MemberList
-from peer.monitoring.error_alarm import ErrorAlarm
-from peer.monitoring.event_log import EventLog
 from peer.net.base import IncomingStream, Stream
+from peer.net.records.member import Claims, Member
+from peer.net.records.summary import StateSummary
+from peer.net.records.token_count import partner_pull
+from peer.net.version import PROTOCOL
+from peer.net.wire.peer_pb2 import Abort, Answer, Inquiry, Message, Offer
 from peer.replica.replica import Replica
+from peer.replica.state import shapes_of
 from peer.replica.weights_view import WeightsView
 from peer.system import runtime
+from peer.system.error_alarm import ErrorAlarm
+from peer.system.event_log import EventLog
 from peer.system.tasks import Notifier, background, task_group
-from peer.units import rate
-from peer.wire.peer_pb2 import Abort, Answer, Inquiry, Message, Offer
+from peer.system.units import rate
 
 MAX_OUTCOMES = 2048
 """Number of recent exchanges for which a responder remembers whether it applied the delta."""

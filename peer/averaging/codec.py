@@ -26,8 +26,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from peer.core.state import upload
 from peer.errors import ProtocolError
+from peer.replica.state import upload
 
 Buffer = bytes | bytearray | memoryview
 

@@ -19,8 +19,8 @@ from peer.averaging.delta import DeltaSample
 from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.trust import AUXILIARY_BENEFIT, Effect
-from peer.core.state import SuppressOutOfMemory, is_out_of_memory
 from peer.replica.replica import Replica
+from peer.replica.state import SuppressOutOfMemory, is_out_of_memory
 from peer.system import runtime
 
 MAX_MEASUREMENTS = 8

@@ -6,8 +6,8 @@ The quantity ½ ‖w_a − w_b‖² is the sample variance of two models around 
 square divergence over all pairs is √(n / (n − 1)) times the peers' relative distance from the mean model.
 
 The slices of an exchange are a sample of the model, so the distance is extrapolated from the norm of the delta.
-`DivergenceMonitor` provides the median that the step size follows (see `peer.optim.outer`), and raises an alarm when
-the models are too far apart for their average to be useful.
+`DivergenceMonitor` provides the median that the step size follows (see `peer.replica.outer_rule`), and raises an
+alarm when the models are too far apart for their average to be useful.
 """
 
 from __future__ import annotations

@@ -6,12 +6,12 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from peer import events
 from peer.averaging.delta import Delta
 from peer.averaging.exchange_driver import ExchangeDriver
 from peer.averaging.negotiation import check_norm
 from peer.averaging.protocol import ExchangeProtocol, ExchangeState
 from peer.errors import Refusal
-from peer.monitoring import events
 from peer.system import runtime
 
 LEAVING = Refusal("stopping", "this peer is leaving the swarm or replacing its state")
@@ -37,7 +37,7 @@ class Exchange:
         failed: The reason for the failure, if the exchange failed before its protocol started.
         model_norm: L2 norm of this peer's weights.
         record_expires_s: Expiry time of the record used to dial the partner, or 0 if this peer is the responder.
-        pull: The fraction of the way that this peer moves toward its partner (see `peer.core.token_count`).
+        pull: The fraction of the way that this peer moves toward its partner (see `peer.net.records.token_count`).
         is_encoder: See `ExchangeProtocol.is_encoder`.
         trust: Factor by which this peer scales the delta (see `peer.averaging.trust`). Set when the exchange ends.
         divergence: See `peer.averaging.divergence`. Set when the exchange ends.

@@ -15,11 +15,11 @@ from peer.averaging.open_exchanges import OpenExchanges
 from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.pacing import Pacer
 from peer.averaging.partners import MAX_PREFERENCE, choose_partner
-from peer.core.liveness import is_fresh
-from peer.core.member import Member
-from peer.core.summary import StateSummary, check_partner
 from peer.errors import Refusal
 from peer.membership.member_list import MemberList
+from peer.net.records.liveness import is_fresh
+from peer.net.records.member import Member
+from peer.net.records.summary import StateSummary, check_partner
 from peer.replica.replica import Replica
 from peer.system import runtime
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from peer.core.summary import StateSummary, check_partner
-from peer.core.version import check_protocol
 from peer.errors import ProtocolError, Refusal, refusal_from_peer
-from peer.wire.peer_pb2 import Answer, Offer
+from peer.net.records.summary import StateSummary, check_partner
+from peer.net.version import check_protocol
+from peer.net.wire.peer_pb2 import Answer, Offer
 
 EXCHANGE_ID_BYTES = 16
 
@@ -34,7 +34,7 @@ def check_offer(offer: Offer, run_id: str, own: StateSummary, max_lag: int, slic
     """Check that an offer is well formed and comes from a peer whose weights can be averaged with this peer's.
 
     The refusal reasons are, in order of precedence: "protocol", "run", "malformed", the reasons of
-    `peer.core.summary.check_partner`, and "lag".
+    `peer.net.records.summary.check_partner`, and "lag".
 
     Args:
         offer: The initiator's offer.

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from peer.core.member import Member
 from peer.net.dht_keys import Random
+from peer.net.records.member import Member
 
 DEGREE = 10
 """Number of neighbors. In a swarm with no more other peers than this, all of them are neighbors."""

@@ -9,12 +9,12 @@ from statistics import median_low
 
 from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.pacing import Pacer, SweepTimer
-from peer.core.summary import NON_IID_ADVICE
-from peer.core.token_count import plausible_speeds
 from peer.membership.member_list import MemberList
+from peer.net.records.summary import NON_IID_ADVICE
+from peer.net.records.token_count import plausible_speeds
 from peer.replica.replica import Replica
 from peer.system import runtime
-from peer.units import duration, rate
+from peer.system.units import duration, rate
 
 OBSERVE_S = 1.0
 """Interval at which the replica is told about the swarm."""

@@ -9,18 +9,18 @@ from statistics import mode
 
 import tenacity
 
+from peer import events
 from peer.averaging.divergence import ALARM_ON, DivergenceMonitor
 from peer.averaging.exchange import Exchange
 from peer.averaging.partners import MAX_PREFERENCE, OFFENSES_UNTIL_BAN, PeerScores
 from peer.averaging.trust import PartnerTrust
-from peer.core.member import Member
 from peer.errors import Refusal, Unreachable
+from peer.events import Alarm, Skip
 from peer.membership.member_list import MemberList
-from peer.monitoring import events
-from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Alarm, Skip
+from peer.net.records.member import Member
+from peer.net.wire.peer_pb2 import Inquiry, Message, Outcome
 from peer.system import runtime
-from peer.wire.peer_pb2 import Inquiry, Message, Outcome
+from peer.system.event_log import EventLog
 
 PASSING = ("busy", "starting", "stopping", "budget")
 """Refusal reasons that indicate a transient condition. The partner is not penalized for them."""

@@ -16,8 +16,8 @@ from typing import Protocol
 
 from cachetools import FIFOCache
 
-from peer.core.member import Member
 from peer.errors import Refusal
+from peer.net.records.member import Member
 
 BUSY_REST_S = 0.5
 FIRST_REST_S = 2.0

@@ -13,8 +13,8 @@ from statistics import median_low
 from typing import NamedTuple
 
 from peer.averaging.neighbors import DEGREE
-from peer.core.summary import StateSummary
-from peer.wire.peer_pb2 import Offer
+from peer.net.records.summary import StateSummary
+from peer.net.wire.peer_pb2 import Offer
 
 MIN_LAG_S, MAX_LAG_S = 1e-3, 1e9
 

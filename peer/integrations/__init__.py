@@ -5,7 +5,8 @@ Example:
     peer.integrations.connect(trainer, peer.Swarm(link or run, home="~/my-run"))
     ```
 
-No framework is imported until a trainer of that framework is passed to `connect`.
+Start with `transformers` or `lightning`. No framework is imported until one of its trainers is passed to `connect`.
+`notebook` runs `peer join` from Jupyter.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from peer.integrations.options import Options
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from peer.swarm.swarm import Swarm
+    from peer.swarm import Swarm
 
 
 def connect(

@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, SequentialSampler
 
-from peer.core.state import hash_tensors
+from peer.replica.state import hash_tensors
 
 logger = logging.getLogger(__name__)
 

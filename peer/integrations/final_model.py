@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from torch import nn
 
-from peer.core.state import hash_tensors, state_of
 from peer.errors import ConfigError
 from peer.optimizer import Optimizer
+from peer.replica.state import hash_tensors, state_of
 
 
 class FinalModel:

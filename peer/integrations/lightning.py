@@ -24,7 +24,7 @@ from peer.integrations.options import Options
 from peer.optimizer import Optimizer
 from peer.sampler import derive_seed
 from peer.scheduler import Scheduler, can_follow
-from peer.swarm.swarm import Swarm
+from peer.swarm import Swarm
 
 LOSS_NAMES = ("val_loss", "val/loss", "valid_loss", "validation_loss", "loss")
 """Names under which ``validation_step`` may log or return its loss, in order of preference."""

@@ -20,10 +20,10 @@ from typing import Self
 from matplotlib.figure import Figure
 
 from peer.errors import ConfigError, PeerError
+from peer.monitoring.dashboard import overview as dashboard
 from peer.monitoring.status import Status
-from peer.storage.home import Home
+from peer.system.home import Home
 from peer.system.subprocesses import ChildProcesses, core_count
-from peer.web import dashboard
 
 POLL_S = 1.0
 

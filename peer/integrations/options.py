@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from peer.optimizer import Optimizer
-from peer.swarm.swarm import Swarm
+from peer.swarm import Swarm
 
 
 @dataclass(frozen=True)

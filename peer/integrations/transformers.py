@@ -20,7 +20,7 @@ from peer.integrations.options import Options
 from peer.optimizer import Optimizer
 from peer.sampler import derive_seed
 from peer.scheduler import Scheduler, can_follow
-from peer.swarm.swarm import Swarm
+from peer.swarm import Swarm
 
 UNLIMITED_STEPS = 10**12
 

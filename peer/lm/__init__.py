@@ -1,4 +1,8 @@
-"""Language models: manifests, data, models, training, evaluation and export."""
+"""The application: language models, trained through the library's public API.
+
+Start with `manifest`, which defines a run, and `daemon`, which is `peer join`. `data`, `models`, `optim` and `training`
+are the parts of a training step, and `export` writes the result. The library does not import this package.
+"""
 
 EVALUATED_TOKENS = 131_072
 """Default number of tokens used for evaluation.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from peer.run import Run
+from peer.run.definition import Run
 
 MIN_WARMUP_STEPS, MAX_WARMUP_SHARE = 100, 0.1
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 import torch
 
-from peer.core.state import is_out_of_memory
 from peer.errors import ConfigError, OutOfMemory
+from peer.replica.state import is_out_of_memory
 
 DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from peer.errors import ConfigError
-from peer.units import parse_count, parse_rate
+from peer.system.units import parse_count, parse_rate
 
 GPU_TFLOPS = {
     "cpu": 0.2,

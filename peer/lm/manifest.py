@@ -24,22 +24,22 @@ from huggingface_hub import constants
 from pydantic import BeforeValidator, Field
 from torch import nn
 
-from peer.core.amendment import UNLIMITED_ROUNDS
-from peer.core.state import hash_tensors, shapes_of, state_of
 from peer.errors import ConfigError, ProtocolError
 from peer.lm.data import source
 from peer.lm.definition import MAX_WARMUP_SHARE, min_warmup_tokens
-from peer.lm.lora import LoraConfig, base_model_of, is_adapter, read_adapter
 from peer.lm.models import causal_lm, configs, hub, tokenizer
 from peer.lm.models.chat import ChatFormat, extract_format
+from peer.lm.models.lora import LoraConfig, base_model_of, is_adapter, read_adapter
+from peer.lm.models.redistribution import report_redistribution
 from peer.lm.models.tokenizer import Tokenizer
-from peer.lm.redistribution import report_redistribution
-from peer.optim.inner import InnerConfig
-from peer.optim.schedule import ScheduleConfig
-from peer.run import MIN_ROUNDS, OMITTED, RESTRICTED, FetchFile, OuterConfig, Run
-from peer.storage.home import RUN_FILE, Home
+from peer.lm.optim.config import InnerConfig
+from peer.replica.state import hash_tensors, shapes_of, state_of
+from peer.run.amendment import UNLIMITED_ROUNDS
+from peer.run.definition import MIN_ROUNDS, OMITTED, RESTRICTED, FetchFile, OuterConfig, Run
+from peer.run.schedule import ScheduleConfig
 from peer.system import files, toml
-from peer.units import parse_duration
+from peer.system.home import RUN_FILE, Home
+from peer.system.units import parse_duration
 
 LENGTH_KEYS = frozenset({"rounds", "tokens", "epochs", "duration"})
 ROUND_S = 120.0
@@ -220,7 +220,7 @@ class Manifest(Run):
                 settings of the original run. An exported adapter is trained further.
             model: If given, the model configuration to use instead of the folder's config.json.
             rank: If given, LoRA adapters of this rank are trained instead of all weights.
-            serve_base: Whether peers serve the base model of a LoRA run (see `peer.lm.redistribution.choose_serving`).
+            serve_base: Whether peers serve the base model of a LoRA run (see `peer.lm.models.redistribution`).
             load_in_4bit: Whether the base model of a LoRA run is quantized.
 
         Raises:

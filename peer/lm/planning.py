@@ -10,13 +10,13 @@ from peer.averaging.codec import ONE_BIT_RATIO
 from peer.averaging.delta import SlicedModel
 from peer.averaging.matchmaker import LIMITED_SHARE
 from peer.averaging.pacing import SERVER_BITS_PER_S, BandwidthBudget
-from peer.core.forecast import Forecast, Machine, estimate_speedup, run_seconds, with_auxiliary
-from peer.core.state import shapes_of
 from peer.errors import ConfigError
 from peer.lm.machines import MachineGroup, parse_group
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.units import counted, rate, size
+from peer.replica.state import shapes_of
+from peer.run.forecast import Forecast, Machine, estimate_speedup, run_seconds, with_auxiliary
+from peer.system.units import counted, rate, size
 
 RECOMMENDED_SWEEPS = 900
 """Number of sweeps with which eight equal peers reach two thirds of their total speed."""

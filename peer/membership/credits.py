@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from peer.core.member import Member
-from peer.units import percent, quantity
+from peer.net.records.member import Member
+from peer.system.units import percent, quantity
 
 TOLERANCE = 1.25
 """Factor by which the credits may exceed the swarm's token count, which is an estimate and omits rolled back work."""

@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from peer.core.liveness import LIFE_S, LONGEST_INTERVAL_S
 from peer.membership.member_list import MemberList
 from peer.net.addresses import location_of
 from peer.net.base import Member
+from peer.net.records.liveness import LIFE_S, LONGEST_INTERVAL_S
 
 logger = logging.getLogger(__name__)
 

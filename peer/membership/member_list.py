@@ -17,20 +17,20 @@ from statistics import median_low
 
 from pydantic import TypeAdapter
 
-from peer.core.amendment import Amendment
-from peer.core.liveness import LIFE_S, greatest_age_s, refresh_interval_s
-from peer.core.summary import StateSummary
-from peer.core.version import PROTOCOL, Version, describe_skew
 from peer.errors import ConfigError, Refusal
-from peer.membership.amendment_store import CLIENT_ASKS, SPREAD, AmendmentStore
 from peer.membership.credits import Credit, update_credits
 from peer.membership.quorum import MAX_VOTERS, Quorum
 from peer.membership.sampling import CLOCK_SLACK_S, MAX_PER_PARTNER, PeerSample
 from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_any, open_request
 from peer.net.dht_keys import SwarmSize
-from peer.run import Run
+from peer.net.records.liveness import LIFE_S, greatest_age_s, refresh_interval_s
+from peer.net.records.summary import StateSummary
+from peer.net.version import PROTOCOL, Version, describe_skew
+from peer.net.wire.peer_pb2 import Message
+from peer.run.amendment import Amendment
+from peer.run.amendment_store import CLIENT_ASKS, SPREAD, AmendmentStore
+from peer.run.definition import Run
 from peer.system import files, runtime
-from peer.wire.peer_pb2 import Message
 
 logger = logging.getLogger(__name__)
 

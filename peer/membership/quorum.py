@@ -17,11 +17,11 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any, NamedTuple, TypeVar
 
-from peer.core.liveness import LIFE_S, is_fresh
-from peer.core.member import Member
-from peer.core.summary import StateSummary
 from peer.net.dht_keys import key_distance
-from peer.wire.peer_pb2 import Summary
+from peer.net.records.liveness import LIFE_S, is_fresh
+from peer.net.records.member import Member
+from peer.net.records.summary import StateSummary
+from peer.net.wire.peer_pb2 import Summary
 
 MAX_VOTERS = 64
 """Number of other members above which only a sample of them votes."""

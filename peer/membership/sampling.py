@@ -18,9 +18,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from peer.core.liveness import LIFE_S
-from peer.core.member import Member
 from peer.net.dht_keys import Random
+from peer.net.records.liveness import LIFE_S
+from peer.net.records.member import Member
 
 CLOCK_SLACK_S = 15.0
 """Tolerance for clock skew in seconds, added to `LIFE_S`.

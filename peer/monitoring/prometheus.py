@@ -15,10 +15,10 @@ from prometheus_client.core import Metric as Family
 from prometheus_client.registry import Collector
 
 from peer.errors import ConfigError
-from peer.monitoring.events import EventRecord
+from peer.events import EventRecord
 from peer.monitoring.status import Status, assess, update
 from peer.net.addresses import format_address
-from peer.storage.home import Home
+from peer.system.home import Home
 
 INFO = ("peer_id", "run_id", "name", "model", "device", "dtype", "version")
 EXCHANGE_SECONDS = (0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0)

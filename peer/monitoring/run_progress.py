@@ -6,16 +6,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from statistics import median_high, median_low
 
-from peer.core.amendment import Amendment
-from peer.core.member import Member
-from peer.core.token_count import tokens_at_round
 from peer.errors import ConfigError
 from peer.membership import member_list
 from peer.membership.quorum import find_majority
 from peer.monitoring.status import read_status
-from peer.run import Run
-from peer.storage import checkpoint_list
-from peer.storage.home import Home
+from peer.net.records.member import Member
+from peer.net.records.token_count import tokens_at_round
+from peer.replica.checkpoints import checkpoint_list
+from peer.run.amendment import Amendment
+from peer.run.definition import Run
+from peer.system.home import Home
 
 
 def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequence[Member], strict: bool) -> int:

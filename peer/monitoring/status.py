@@ -12,14 +12,13 @@ from datetime import datetime
 from functools import reduce
 from statistics import median
 
-from peer.core.forecast import Forecast
 from peer.errors import REASONS, ConfigError
-from peer.monitoring import event_log
-from peer.monitoring.events import Evaluation, EventRecord
+from peer.events import Evaluation, EventRecord
 from peer.monitoring.upload import Upload, merge_uploads
-from peer.storage.home import Holder, Home
-from peer.storage.traffic import MonthlyTraffic
-from peer.system import files, runtime
+from peer.run.forecast import Forecast
+from peer.system import event_log, files, runtime
+from peer.system.home import Holder, Home
+from peer.system.traffic import MonthlyTraffic
 
 RECENT_EXCHANGES = 8
 """Number of recent exchanges over which the median divergence is computed.

@@ -1,4 +1,7 @@
-"""Peer discovery and transport.
+"""How peers find and reach each other: the DHT, gRPC streams with TLS, and NAT traversal.
+
+Start with `base`, the interface that all other packages use. `network` implements it for the internet, and
+`memory_network` for simulations.
 
 This is the only package that imports gRPC, so the environment variables that configure gRPC are set here.
 """

@@ -1,7 +1,7 @@
 """The interface between a peer and the network.
 
 The daemon accesses the network through the `Network` interface. `peer.net.network` implements this interface with
-hivemind's DHT and gRPC, and `peer.simulation.memory_network` implements it within a single process. Both
+hivemind's DHT and gRPC, and `peer.net.memory_network` implements it within a single process. Both
 implementations pass the same contract tests.
 """
 
@@ -13,13 +13,13 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol
 
-from peer.core.member import Claims as Claims
-from peer.core.member import Member as Member
 from peer.errors import Refusal, Unreachable
 from peer.net.dht_keys import SwarmSize
 from peer.net.link_scope import describe_attempts
 from peer.net.proxy import describe_proxy
-from peer.wire.peer_pb2 import Abort, Message
+from peer.net.records.member import Claims as Claims
+from peer.net.records.member import Member as Member
+from peer.net.wire.peer_pb2 import Abort, Message
 
 LONGEST_LIFE_S = 300.0
 """Maximum lifetime of a DHT value, in seconds. Values with a longer remaining lifetime are ignored."""

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import TypeVar
 
 from peer.errors import ConfigError
-from peer.identity import Identity
 from peer.net.base import Network, Stream, describe_isolation
 from peer.net.dht import KNOWN_FILE
 from peer.net.hivemind_node import PORTS_FILE
+from peer.net.identity import Identity
 from peer.net.limits import RateLimits
 from peer.net.network import Endpoint, InternetNetwork
 from peer.system.files import scratch_folder

@@ -29,22 +29,22 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from peer.core.liveness import LIFE_S
-from peer.core.summary import StateSummary
-from peer.core.tickets import PEER_ID
-from peer.core.token_count import MAX_TOKENS
-from peer.core.version import PROTOCOL, Version
 from peer.errors import ConfigError, ProtocolError, Unreachable
-from peer.identity import Identity, peer_id_of, verify
 from peer.net.addresses import Multiaddr, location_of, parse_address, parse_multiaddr, with_key
 from peer.net.base import LONGEST_LIFE_S, BootstrapFailure, Claims, Member, cancel_tasks
 from peer.net.dht_keys import SwarmSize, key_of
 from peer.net.dht_time import DhtClock
 from peer.net.hivemind_node import STARTUP_TIMEOUT_S, Credentials, HivemindNode
+from peer.net.identity import Identity, peer_id_of, verify
 from peer.net.lookup import look_up
+from peer.net.records.liveness import LIFE_S
+from peer.net.records.summary import StateSummary
+from peer.net.records.token_count import MAX_TOKENS
+from peer.net.tickets import PEER_ID
+from peer.net.version import PROTOCOL, Version
+from peer.net.wire.peer_pb2 import Record, SignedRecord
 from peer.system import files
 from peer.system.tasks import start_service
-from peer.wire.peer_pb2 import Record, SignedRecord
 
 ENVELOPE = 2
 _ENVELOPE_FIELDS = frozenset(

@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterable, Sequence
 from statistics import median
 from typing import Protocol, TypeVar
 
-from peer.core.liveness import is_fresh
-from peer.core.member import Member
+from peer.net.records.liveness import is_fresh
+from peer.net.records.member import Member
 
 RECORDS_PER_KEY = 8
 KEYS_PER_READ = 3

@@ -1,8 +1,8 @@
 """Streams between peers over gRPC, using the Peer service of proto/peer.proto.
 
 Each stream is one call of the Talk method on a TLS 1.3 connection. Both sides authenticate with their identity keys
-(see `peer.identity`). A connection carries one stream at a time, so that concurrent streams neither share a congestion
-window nor fail together. It is reused once that stream has ended cleanly.
+(see `peer.net.identity`). A connection carries one stream at a time, so that concurrent streams neither share a
+congestion window nor fail together. It is reused once that stream has ended cleanly.
 
 This module serializes messages itself instead of leaving that to gRPC, so it can determine their size without
 serializing them twice. HTTP/2 and TLS add about 0.2% overhead to large frames. Reads and writes run in separate
@@ -26,7 +26,9 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from peer.errors import ConfigError, PeerError, ProtocolError, Unreachable, printable
-from peer.identity import (
+from peer.net.addresses import LOOPBACK, format_address, ip_version, parse_peer, with_key
+from peer.net.base import Serve, cancel_tasks
+from peer.net.identity import (
     NAME,
     SHARED_ISSUER,
     Certificate,
@@ -36,11 +38,9 @@ from peer.identity import (
     root_certificate,
     signer_of,
 )
-from peer.net.addresses import LOOPBACK, format_address, ip_version, parse_peer, with_key
-from peer.net.base import Serve, cancel_tasks
 from peer.net.limits import RateLimits
-from peer.wire.peer_pb2 import DESCRIPTOR, Message
-from peer.wire.peer_pb2_grpc import add_RelayServicer_to_server
+from peer.net.wire.peer_pb2 import DESCRIPTOR, Message
+from peer.net.wire.peer_pb2_grpc import add_RelayServicer_to_server
 
 SERVICE: str = DESCRIPTOR.services_by_name["Peer"].full_name
 METHOD = "Talk"

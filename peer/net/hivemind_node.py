@@ -31,12 +31,12 @@ from typing import Any
 import psutil
 from google.protobuf.message import DecodeError
 
-from peer.core.tickets import has_ticket, make_ticket
 from peer.errors import ConfigError, Unreachable
 from peer.net.addresses import Multiaddr, format_transport, parse_multiaddr
 from peer.net.base import cancel_tasks
 from peer.net.dht_time import DhtClock
 from peer.net.hivemind_import import import_hivemind
+from peer.net.tickets import has_ticket, make_ticket
 from peer.system import files
 
 logger = logging.getLogger(__name__)
@@ -324,7 +324,7 @@ class HivemindNode:
         """Start a node.
 
         Args:
-            key: The node's private key, as returned by `peer.identity.Identity.dht_key`.
+            key: The node's private key, as returned by `peer.net.identity.Identity.dht_key`.
             port: TCP port to listen on. If 0, a free port is selected.
             announce: Host and port to advertise instead of this machine's addresses.
             value_key: Validation function. A value is accepted only under the key that this function returns.

@@ -20,12 +20,12 @@ from typing import TYPE_CHECKING
 
 import base58
 
-from peer.core.version import describe_unknown_format
 from peer.errors import ConfigError
 from peer.net.addresses import Multiaddr, parse_bootstrap, parse_multiaddr
+from peer.net.version import describe_unknown_format
 
 if TYPE_CHECKING:
-    from peer.identity import Identity
+    from peer.net.identity import Identity
 
 PREFIX = "peerloom:"
 MAX_BOOTSTRAPS = 3
@@ -45,7 +45,7 @@ class JoinLink:
         run_id: The run id, as a string of 32 hexadecimal digits.
         organizer: The organizer's public key in hexadecimal, or an empty string if the run has no organizer.
         bootstraps: Multiaddrs of DHT nodes.
-        secret: The run's secret in hexadecimal (see `peer.core.access`). Without it, the link only names the run.
+        secret: The run's secret in hexadecimal (see `peer.run.access`). Without it, the link only names the run.
         invitation: The seed of an invited member's identity in hexadecimal, or an empty string for a shared link.
     """
 
@@ -58,7 +58,7 @@ class JoinLink:
     @property
     def identity(self) -> Identity | None:
         """The only identity that this link admits, or None if the link is not an invitation."""
-        from peer.identity import Identity  # Imported lazily because cryptography is slow to load.
+        from peer.net.identity import Identity  # Imported lazily because cryptography is slow to load.
 
         if not self.invitation:
             return None

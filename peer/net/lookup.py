@@ -5,8 +5,8 @@ from __future__ import annotations
 import heapq
 from collections.abc import Awaitable, Callable, Collection, Sequence
 
-from peer.core.member import Member
 from peer.net.dht_keys import MAX_PER_KEY, Random, SwarmSize, key_of, number_of_keys
+from peer.net.records.member import Member
 
 KEYS_AT_ONCE = 64
 """Number of concurrent key lookups when reading more than a sample."""

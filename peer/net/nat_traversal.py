@@ -28,7 +28,6 @@ from typing import Any, Literal
 from cachetools import TTLCache
 
 from peer.errors import RelayBusy, Unreachable, printable
-from peer.identity import peer_id_of
 from peer.net.addresses import (
     LOOPBACK,
     format_address,
@@ -43,10 +42,11 @@ from peer.net.addresses import (
 )
 from peer.net.base import cancel_tasks
 from peer.net.grpc_transport import GrpcTransport, OutboundStream
+from peer.net.identity import peer_id_of
 from peer.net.limits import REMEMBERED_PEERS
 from peer.net.relay import EOF, PACKET_BYTES, PIPE_ERRORS, TICKET_KEY, TOKEN_BYTES, Pipe, RelayServer, splice
-from peer.wire.peer_pb2 import DialBackRequest, DialBackResponse, Invitation, Packet, RegisterRequest
-from peer.wire.peer_pb2_grpc import RelayStub
+from peer.net.wire.peer_pb2 import DialBackRequest, DialBackResponse, Invitation, Packet, RegisterRequest
+from peer.net.wire.peer_pb2_grpc import RelayStub
 
 Route = Literal["direct", "reversed", "punched", "relayed"]
 

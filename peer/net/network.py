@@ -10,9 +10,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar
 
-from peer.core.tickets import has_ticket, make_ticket
 from peer.errors import ConfigError, ProtocolError, Unreachable
-from peer.identity import FILE_NAME, Identity
 from peer.net.addresses import (
     LOOPBACK,
     MAX_PORT,
@@ -33,12 +31,14 @@ from peer.net.dht import Dht, sign_record, verified_record
 from peer.net.dht_keys import SwarmSize
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.hivemind_node import load_ports, save_ports
+from peer.net.identity import FILE_NAME, Identity
 from peer.net.interfaces import local_hosts, source_host, vpn_hosts
 from peer.net.lan_discovery import Announcement, LanDiscovery, is_own_address, own_host
 from peer.net.limits import RateLimits
 from peer.net.nat_traversal import NatTraversal
 from peer.net.reachability import ReachabilityMonitor
 from peer.net.relay import RelayServer
+from peer.net.tickets import has_ticket, make_ticket
 from peer.system.files import write_atomically
 from peer.system.tasks import start_service
 

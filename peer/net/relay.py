@@ -25,20 +25,27 @@ from urllib.parse import unquote
 import grpc
 import grpc.aio
 
-from peer.core.tickets import has_ticket
 from peer.errors import Unreachable
-from peer.identity import peer_id_of
 from peer.net.addresses import format_address, parse_address, parse_peer
 from peer.net.base import cancel_tasks
 from peer.net.grpc_transport import GrpcTransport, caller_key
+from peer.net.identity import peer_id_of
 from peer.net.limits import BURST_BYTES, REMEMBERED_PEERS, TokenBucket
-from peer.wire.peer_pb2 import DialBackRequest, DialBackResponse, Invitation, InviteResponse, Packet, RegisterRequest
+from peer.net.tickets import has_ticket
+from peer.net.wire.peer_pb2 import (
+    DialBackRequest,
+    DialBackResponse,
+    Invitation,
+    InviteResponse,
+    Packet,
+    RegisterRequest,
+)
 
 PACKET_BYTES = 256 << 10
 TOKEN_BYTES = 16
 
 TICKET_KEY = "ticket-bin"
-"""The gRPC metadata key of the caller's ticket (see `peer.core.access`)."""
+"""The gRPC metadata key of the caller's ticket (see `peer.run.access`)."""
 
 CONNECT_TIMEOUT_S = 10.0
 """Time, in seconds, to wait for the second peer to join a relayed connection."""

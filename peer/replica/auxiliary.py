@@ -16,14 +16,14 @@ from statistics import fmean, median_low
 
 import torch
 
-from peer.core.fingerprint import Projection
-from peer.core.member import Claims, Member
-from peer.core.state import State
-from peer.core.token_count import MIN_WORK_WEIGHT, bound_weight, plausible_speeds
-from peer.optim.outer import local_update_norm, outer_step
-from peer.optim.outer_rule import OUTER_STEPS_PER_LAG
+from peer.net.records.fingerprint import Projection
+from peer.net.records.member import Claims, Member
+from peer.net.records.token_count import MIN_WORK_WEIGHT, bound_weight, plausible_speeds
+from peer.replica.outer_rule import OUTER_STEPS_PER_LAG
+from peer.replica.outer_step import local_update_norm, outer_step
 from peer.replica.replica import Replica, RoundStats, WeightDelta
-from peer.run import Run
+from peer.replica.state import State
+from peer.run.definition import Run
 
 WEIGHT_RATIO, MIN_SHARE = 4.0, 1 / 4
 """An auxiliary peer weighs this multiple of the fastest member, or this fraction of all members if that is more.

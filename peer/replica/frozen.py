@@ -12,7 +12,7 @@ from itertools import islice
 import torch
 from torch import Tensor
 
-from peer.core.state import Tensors
+from peer.replica.state import Tensors
 
 SAMPLE_SIZE = 64
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 
-from peer.core.validation import TOLERANCE, Validation, with_margin
+from peer.net.records.validation import TOLERANCE, Validation, with_margin
 
 SPIKE = 0.2
 """Relative increase in validation loss that counts as a spike.

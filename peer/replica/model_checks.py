@@ -9,9 +9,9 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 import torch
 from torch import Tensor, nn
 
-from peer.core.state import Tensors, state_of
 from peer.errors import ConfigError
 from peer.replica.frozen import find_changed, sample_values
+from peer.replica.state import Tensors, state_of
 
 _OWN_WEIGHTS = re.compile("ScheduleFree|Lookahead|MADGRAD|DAdaptAdaGrad|^Ranger", re.IGNORECASE)
 """Optimizers that compute the weights from their own copy, which the deltas of other peers do not reach."""

@@ -1,4 +1,4 @@
-"""Computes the fingerprint of a model (see `peer.core.fingerprint`).
+"""Computes the fingerprint of a model (see `peer.net.records.fingerprint`).
 
 The tensors are first summed into one vector with random signs, as in a count sketch, so that a fingerprint costs one
 pass over the model. The signs derive from the tensors' names, and the arithmetic runs on the CPU in float64, so the
@@ -17,8 +17,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from peer.core.fingerprint import MAX_VALUE, SIZE, Projection
-from peer.core.state import State
+from peer.net.records.fingerprint import MAX_VALUE, SIZE, Projection
+from peer.replica.state import State
 
 WIDTH = 4093
 """Length of the vector into which the tensors are summed. A prime does not line up with the rows of a matrix."""

@@ -18,12 +18,18 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from peer.core.amendment import Amendment
-from peer.core.fingerprint import Fingerprint, Projection
-from peer.core.forecast import Forecast, Machine
-from peer.core.member import Claims, Member
-from peer.core.scratch import Scratch
-from peer.core.state import (
+from peer.errors import OutOfMemory
+from peer.net.records.fingerprint import Fingerprint, Projection
+from peer.net.records.member import Claims, Member
+from peer.net.records.summary import StateSummary, WeightsStatus
+from peer.net.records.token_count import MAX_STEP_RATIO, plausible_speeds
+from peer.net.records.validation import Validation
+from peer.replica.outer_rule import OUTER_STEPS_PER_LAG, Conditions, OuterSettings, SwarmSpeeds, adapt
+from peer.replica.outer_step import local_update_norm, momentum_of, outer_step
+from peer.replica.projection import find_frozen, project_frozen, project_weights
+from peer.replica.round_clock import RoundClock
+from peer.replica.scratch import Scratch
+from peer.replica.state import (
     SCALARS,
     State,
     SuppressOutOfMemory,
@@ -34,18 +40,12 @@ from peer.core.state import (
     offloaded_copy,
     size_of,
 )
-from peer.core.summary import StateSummary, WeightsStatus
-from peer.core.token_count import MAX_STEP_RATIO, plausible_speeds
-from peer.core.validation import Validation
-from peer.errors import OutOfMemory
-from peer.optim.outer import local_update_norm, momentum_of, outer_step
-from peer.optim.outer_rule import OUTER_STEPS_PER_LAG, Conditions, OuterSettings, SwarmSpeeds, adapt
-from peer.replica.projection import find_frozen, project_frozen, project_weights
-from peer.replica.round_clock import RoundClock
 from peer.replica.status import ReplicaStatus
 from peer.replica.step_queue import StepQueue
 from peer.replica.weights_lock import WeightsLock
-from peer.run import Run
+from peer.run.amendment import Amendment
+from peer.run.definition import Run
+from peer.run.forecast import Forecast, Machine
 from peer.system.profiling import profiled
 
 Offload = Mapping[str, Collection[str]]
@@ -66,7 +66,7 @@ class WeightDelta(Protocol):
 
 @dataclass(frozen=True)
 class RoundStats:
-    """Statistics of a round. See `peer.monitoring.events.Round` for a description of the fields."""
+    """Statistics of a round. See `peer.events.Round` for a description of the fields."""
 
     steps: int
     loss: float
@@ -89,7 +89,7 @@ class Replica:
     Args:
         run: The definition of the run.
         state: Training state that references the model's tensors. The constructor allocates the state's anchor.
-        optimizer: The inner optimizer. See `peer.optim` for the optional methods that it can implement.
+        optimizer: The inner optimizer. See `peer.lm.optim` for the optional methods that it can implement.
         offload: The state to offload to the CPU.
         now: Function that returns virtual time in seconds (see `RoundClock`).
 

@@ -6,9 +6,9 @@ import math
 from collections.abc import Callable
 from statistics import fmean, median_low
 
-from peer.core.amendment import Amendment
-from peer.core.state import State
-from peer.run import MIN_ROUNDS, Run
+from peer.replica.state import State
+from peer.run.amendment import Amendment
+from peer.run.definition import MIN_ROUNDS, Run
 from peer.system import runtime
 
 MAX_LATE_ROUNDS = 4

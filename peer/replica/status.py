@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from peer.core.fingerprint import Projection
-from peer.core.summary import WeightsStatus
+from peer.net.records.fingerprint import Projection
+from peer.net.records.summary import WeightsStatus
 
 
 class ReplicaStatus(NamedTuple):
-    """An immutable snapshot of a replica. See `peer.core.state.State` and `RoundClock` for the other attributes.
+    """An immutable snapshot of a replica. See `peer.replica.state.State` and `RoundClock` for the other attributes.
 
     Attributes:
         weights: Whether the weights are newly initialized, trained or missing (see `StateSummary.weights`).

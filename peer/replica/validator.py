@@ -14,12 +14,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from peer.core.state import Tensors, can_overwrite, copy_tensors, is_out_of_memory
-from peer.core.validation import TOLERANCE, Validation, with_margin
 from peer.errors import Cancelled, ConfigError, OutOfMemory
-from peer.monitoring.events import Alarm, Evaluation, Event
+from peer.events import Alarm, Evaluation, Event
+from peer.net.records.validation import TOLERANCE, Validation, with_margin
 from peer.replica.loss_monitor import ValidationMonitor
-from peer.storage.temporary_copy import temporary_copy
+from peer.replica.state import Tensors, can_overwrite, copy_tensors, is_out_of_memory
+from peer.replica.temporary_copy import temporary_copy
 from peer.system.profiling import profiled
 from peer.system.progress import activity
 

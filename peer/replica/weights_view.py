@@ -13,8 +13,8 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from peer.core.state import State, Tensors, is_out_of_memory
 from peer.errors import ProtocolError
+from peer.replica.state import State, Tensors, is_out_of_memory
 from peer.replica.weights_lock import WeightsLock
 
 

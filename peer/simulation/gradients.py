@@ -13,9 +13,9 @@ from torch.func import functional_call, vmap
 from torch.fx.experimental.proxy_tensor import make_fx
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from peer.core.state import Tensors
 from peer.lm.models import causal_lm
 from peer.lm.models.loss import causal_attention, is_plain_decoder
+from peer.replica.state import Tensors
 
 EAGER_CALLS = 64
 """Number of eager calls with one batch shape before it is traced. Tracing takes about as long as this many calls."""

@@ -20,8 +20,8 @@ from typing import Annotated, Any
 import numpy as np
 from pydantic import Field
 
-from peer.core.access import MAX_AUXILIARIES
 from peer.errors import ConfigError
+from peer.run.access import MAX_AUXILIARIES
 from peer.system import toml
 
 # ---------------------------------------------------------------- links

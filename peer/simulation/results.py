@@ -58,7 +58,7 @@ class Outcome:
         tokens: Number of tokens that all peers have trained on.
         sweeps: Mean upload per peer, in units of `peer.simulation.config.Experiment.sweep_bits`.
         max_speedup: The peers' total speed in units of the fastest one.
-        forecast: The speed-up that `peer.core.forecast` predicts, or None if it does not apply.
+        forecast: The speed-up that `peer.run.forecast` predicts, or None if it does not apply.
     """
 
     algorithm: str

@@ -19,14 +19,14 @@ from typing import Self
 import torch
 
 from peer.averaging.pacing import BandwidthBudget
-from peer.core.forecast import Machine, estimate_speedup, with_auxiliary
 from peer.errors import ConfigError, PeerError
 from peer.lm.data import token_files
 from peer.lm.data.sampler import heldout_batches
 from peer.lm.data.source import find_files
 from peer.lm.data.token_files import Corpus
-from peer.lm.evaluation import HeldOutComparison
 from peer.lm.models import causal_lm
+from peer.lm.training.evaluation import HeldOutComparison
+from peer.run.forecast import Machine, estimate_speedup, with_auxiliary
 from peer.simulation import network_model, results
 from peer.simulation.config import Experiment, Grid, folder_name
 from peer.simulation.plots import mean_over_seeds

@@ -27,8 +27,8 @@ import torch
 from torch import Tensor
 from torch.nn.utils import parameters_to_vector
 
-from peer.core.state import size_of
 from peer.replica.replica import Replica
+from peer.replica.state import size_of
 from peer.simulation.compressed_updates import all_reduce_4bit, sparsify_2bit
 from peer.simulation.config import SYNCHRONOUS, Graph, SynchronousConfig
 from peer.simulation.network_model import allreduce_bytes

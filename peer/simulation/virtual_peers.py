@@ -12,15 +12,15 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from peer.core.state import hash_model, state_of
 from peer.lm.data.loader import single_source
 from peer.lm.data.sampler import Cursor, Sequences
 from peer.lm.data.token_files import Corpus
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.lm.trainer import clip_gradients
+from peer.lm.training.trainer import clip_gradients
 from peer.replica.replica import Replica
-from peer.run import OuterConfig
+from peer.replica.state import hash_model, state_of
+from peer.run.definition import OuterConfig
 from peer.simulation.config import Experiment
 from peer.simulation.gradients import BatchedGradients
 from peer.simulation.network_model import Change, Links, Presence

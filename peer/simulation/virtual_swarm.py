@@ -1,6 +1,6 @@
 """The "peerloom" algorithm: ordinary training scripts with `peer.Swarm` and `peer.Optimizer`, on a virtual clock.
 
-Each peer is a process of `peer.simulation.virtual_runtime` on a `peer.simulation.memory_network`. It joins, exchanges,
+Each peer is a process of `peer.simulation.virtual_runtime` on a `peer.net.memory_network`. It joins, exchanges,
 catches up and finishes as it would on the internet. The simulation only provides:
 
 - The gradients. A training loop sleeps for its step, and the gradients of all steps in progress are computed together.
@@ -24,27 +24,27 @@ from typing import TypeVar
 
 from peer.auxiliary import mix
 from peer.averaging.averager import Averager
-from peer.core.access import AccessList
-from peer.core.amendment import Amendment
-from peer.core.state import Tensors, copy_tensors
-from peer.identity import Identity
+from peer.events import EventRecord
 from peer.lm.data.sampler import heldout_batches
-from peer.lm.evaluation import mean_loss
-from peer.membership.amendment_store import AmendmentStore
-from peer.membership.organizer import sign_and_save
-from peer.monitoring.events import EventRecord
+from peer.lm.training.evaluation import mean_loss
+from peer.net.identity import Identity
+from peer.net.memory_network import Connection, MemoryHub, MemoryNetwork
+from peer.node.config import SwarmConfig
 from peer.optimizer import Optimizer
+from peer.replica.checkpoints.save_schedule import SaveSchedule
 from peer.replica.replica import Replica
-from peer.replica.save_schedule import SaveSchedule
+from peer.replica.state import Tensors, copy_tensors
 from peer.replica.validator import EvalFn
-from peer.simulation.memory_network import Connection, MemoryHub, MemoryNetwork
+from peer.run.access import AccessList
+from peer.run.amendment import Amendment
+from peer.run.amendment_store import AmendmentStore
+from peer.run.organizer import sign_and_save
 from peer.simulation.network_model import Change, Link
 from peer.simulation.virtual_peers import VirtualPeer, World
 from peer.simulation.virtual_runtime import VirtualProcess, VirtualRunner
-from peer.storage.home import Home
-from peer.swarm.config import SwarmConfig
-from peer.swarm.swarm import Swarm
+from peer.swarm import Swarm
 from peer.system import runtime
+from peer.system.home import Home
 
 T = TypeVar("T")
 

@@ -8,14 +8,14 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from peer.core.liveness import LIFE_S, is_fresh
-from peer.core.member import Member
-from peer.core.summary import StateSummary
 from peer.errors import ProtocolError, Unreachable
 from peer.membership.member_list import MemberList
+from peer.net.records.liveness import LIFE_S, is_fresh
+from peer.net.records.member import Member
+from peer.net.records.summary import StateSummary
+from peer.net.wire.peer_pb2 import Message, SummaryRequest
 from peer.replica.replica import Replica
 from peer.system import runtime
-from peer.wire.peer_pb2 import Message, SummaryRequest
 
 MAX_ASKED = 16
 """Number of voters that are called. The others vote with their records, because a call may need a relay."""

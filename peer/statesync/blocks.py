@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from peer.core.state import State, is_statistic, shapes_of
+from peer.replica.state import State, is_statistic, shapes_of
 from peer.statesync.quantization import dequantize, quantize, quantized_bytes
 
 BLOCK_ELEMENTS = 2**18

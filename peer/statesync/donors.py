@@ -8,7 +8,7 @@ from statistics import median, median_high
 
 from cachetools import FIFOCache
 
-from peer.core.member import Member
+from peer.net.records.member import Member
 
 MAX_REJECTED = 1024
 MAX_BACKOFF_S = 86_400.0

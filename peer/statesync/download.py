@@ -12,17 +12,17 @@ from dataclasses import replace
 
 import torch
 
-from peer.core.fingerprint import parse_projection
-from peer.core.member import Member
-from peer.core.state import State, describe_mismatch, hash_frozen
-from peer.core.version import PROTOCOL
 from peer.errors import ProtocolError, Unreachable
 from peer.net.base import Network, Stream, open_request
-from peer.run import Run
+from peer.net.records.fingerprint import parse_projection
+from peer.net.records.member import Member
+from peer.net.version import PROTOCOL
+from peer.net.wire.peer_pb2 import BlockRequest, Message, StateHeader, StateRequest
+from peer.replica.state import State, describe_mismatch, hash_frozen
+from peer.run.definition import Run
 from peer.statesync.state_file import Source, StateFile
 from peer.statesync.transfer import FRAGMENT_BYTES, IDLE_TIMEOUT_S, SLOW_TIMEOUT_S, receive_answer, receive_fragments
 from peer.system import runtime
-from peer.wire.peer_pb2 import BlockRequest, Message, StateHeader, StateRequest
 
 WINDOW = 3
 """Number of blocks that are requested from a donor in advance, so that its uplink is never idle."""

@@ -11,22 +11,22 @@ from typing import NamedTuple
 
 from cachetools import FIFOCache
 
-from peer.core.member import Member
-from peer.core.state import State
 from peer.errors import ConfigError, ProtocolError, Unreachable
+from peer.events import Skip, StateDownload
 from peer.membership.member_list import MemberList
-from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Skip, StateDownload
 from peer.net.base import cancel_tasks
+from peer.net.records.member import Member
 from peer.replica.replica import Replica
+from peer.replica.state import State
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import Download
 from peer.statesync.state_file import StateFile, file_bytes
 from peer.statesync.witnesses import Witnesses
-from peer.storage.home import Home
 from peer.system import files, runtime
+from peer.system.event_log import EventLog
+from peer.system.home import Home
 from peer.system.tasks import background
-from peer.units import counted, duration, rate, size
+from peer.system.units import counted, duration, rate, size
 
 MAX_CONCURRENT = 3
 """Maximum number of donors that send blocks at the same time."""

@@ -9,19 +9,19 @@ from contextlib import suppress
 
 import torch
 
-from peer.core.access import ORGANIZER
-from peer.core.member import Member
-from peer.core.state import State
-from peer.core.version import PROTOCOL
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.membership.member_list import MemberList
 from peer.membership.quorum import find_majority
+from peer.net.records.member import Member
+from peer.net.version import PROTOCOL
+from peer.net.wire.peer_pb2 import Message, StateHeader, StateRequest
+from peer.replica.state import State
+from peer.run.access import ORGANIZER
 from peer.statesync.ballots import MAX_ASKED, TIMEOUT_S
 from peer.statesync.run_config import MAX_POLL_S
 from peer.system import memory
 from peer.system.progress import activity
-from peer.units import size
-from peer.wire.peer_pb2 import Message, StateHeader, StateRequest
+from peer.system.units import size
 
 PARTS = ("weights", "fixed", "buffers")
 MAX_DIMENSIONS = 16

@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from peer.errors import ConfigError
-from peer.optim.outer import reset_to_anchor
+from peer.replica.checkpoints import checkpoint_list
+from peer.replica.outer_step import reset_to_anchor
 from peer.statesync.resume import CheckpointLoader
-from peer.storage import checkpoint_list
 
 
 class RecoveryPolicy:

@@ -18,10 +18,10 @@ from dataclasses import dataclass, replace
 from statistics import median_high, median_low
 from typing import Any, Literal, NamedTuple
 
-from peer.core.fingerprint import MAX_DISTANCE, Projection
-from peer.core.summary import CLEAR_MARGIN, RoundLimits, Stage, StateSummary, check_partner, outclasses
-from peer.core.validation import with_margin
 from peer.membership.quorum import Quorum, find_majority
+from peer.net.records.fingerprint import MAX_DISTANCE, Projection
+from peer.net.records.summary import CLEAR_MARGIN, RoundLimits, Stage, StateSummary, check_partner, outclasses
+from peer.net.records.validation import with_margin
 
 NOISE_MARGIN = 0.02
 """Relative difference in loss that proves nothing."""
@@ -42,7 +42,7 @@ class SwarmView:
         progress: Function that returns the completed fraction of the run at a round and a token count.
         generation: Generation of the organizer's latest rollback, or 0 if there is none.
         rollback_donor: Id of the organizer's peer, which serves the weights of that rollback.
-        origin: See `peer.core.state.State`.
+        origin: See `peer.replica.state.State`.
         has_vote: False while a new peer is still choosing its first model, so that it does not break a tie.
         auxiliaries: Ids of the auxiliary peers. They hold a model, but vote only while no other member is online.
     """

@@ -8,17 +8,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from torch import Tensor
 
-from peer.core.member import Member
-from peer.core.state import State, is_statistic
-from peer.core.summary import CLEAR_MARGIN
-from peer.core.validation import with_margin
 from peer.errors import OutOfMemory
 from peer.membership.quorum import Quorum
-from peer.replica.checkpointer import Checkpointer
+from peer.net.records.member import Member
+from peer.net.records.summary import CLEAR_MARGIN
+from peer.net.records.validation import with_margin
+from peer.replica.checkpoints.checkpointer import Checkpointer
 from peer.replica.loss_monitor import ValidationMonitor
+from peer.replica.state import State, is_statistic
+from peer.replica.temporary_copy import temporary_copy
 from peer.replica.validator import Validator
 from peer.statesync.replacement import Decision, Group, Losses, SwarmView, decide_replacement
-from peer.storage.temporary_copy import temporary_copy
 
 logger = logging.getLogger(__name__)
 

@@ -7,15 +7,15 @@ import logging
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 
-from peer.core.state import State, describe_mismatch, shapes_of
 from peer.errors import ConfigError
-from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import StateDecision
+from peer.events import StateDecision
+from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.loss_monitor import ValidationMonitor
+from peer.replica.state import State, describe_mismatch, shapes_of
 from peer.statesync.replacer import StateReplacer
-from peer.storage import checkpoint, checkpoint_list
-from peer.storage.home import Home
-from peer.units import duration
+from peer.system.event_log import EventLog
+from peer.system.home import Home
+from peer.system.units import duration
 
 logger = logging.getLogger(__name__)
 

@@ -7,14 +7,14 @@ import os
 import shutil
 from pathlib import Path
 
-from peer.core.amendment import Rollback
-from peer.core.state import all_finite
 from peer.errors import ConfigError
-from peer.run import Run
+from peer.replica.checkpoints import checkpoint, checkpoint_list
+from peer.replica.state import all_finite
+from peer.run.amendment import Rollback
+from peer.run.definition import Run
 from peer.statesync.resume import CheckpointLoader
-from peer.storage import checkpoint, checkpoint_list
-from peer.storage.home import Home
 from peer.system import files
+from peer.system.home import Home
 
 logger = logging.getLogger(__name__)
 

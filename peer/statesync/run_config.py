@@ -22,19 +22,19 @@ from pathlib import Path
 from statistics import mode
 from typing import Any, BinaryIO, TypeVar
 
-from peer.core.liveness import is_fresh
-from peer.core.tickets import make_ticket
-from peer.core.version import PROTOCOL, Version, describe_unknown_format
 from peer.errors import ConfigError, ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import require_compatible
 from peer.net.base import IncomingStream, Member, Network, describe_isolation, open_request, refuse
 from peer.net.join_link import JoinLink
-from peer.run import RESTRICTED, SIGNED_START_BYTES, FetchFile, Run
+from peer.net.records.liveness import is_fresh
+from peer.net.tickets import make_ticket
+from peer.net.version import PROTOCOL, Version, describe_unknown_format
+from peer.net.wire.peer_pb2 import Fragment, Message, RunRequest
+from peer.run.definition import RESTRICTED, SIGNED_START_BYTES, FetchFile, Run
 from peer.statesync.transfer import IDLE_TIMEOUT_S, check_request, receive_fragments
 from peer.system import runtime, toml
 from peer.system.files import check_bounds
 from peer.system.progress import activity
-from peer.wire.peer_pb2 import Fragment, Message, RunRequest
 
 RUN, SIGNATURE = "run.json", "run.signature"
 FRAGMENT_BYTES = 1 << 20

@@ -15,18 +15,26 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from peer.core.state import State
 from peer.errors import ProtocolError, Refusal
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream, refuse
+from peer.net.wire.peer_pb2 import (
+    BlockHeader,
+    Fragment,
+    Message,
+    StateHeader,
+    StateRequest,
+    TensorEntry,
+    WitnessRequest,
+)
 from peer.replica.replica import Replica
+from peer.replica.state import State
 from peer.replica.weights_view import WeightsView
 from peer.statesync.blocks import BlockLayout, BlockValues
 from peer.statesync.state_file import Source, StateFile
 from peer.statesync.transfer import FRAGMENT_BYTES, IDLE_TIMEOUT_S, SLOW_TIMEOUT_S, check_request
 from peer.statesync.witnesses import sketch_blocks
 from peer.system import files, runtime
-from peer.wire.peer_pb2 import BlockHeader, Fragment, Message, StateHeader, StateRequest, TensorEntry, WitnessRequest
 
 MAX_READERS = 8
 """Maximum number of peers that download at the same time. Further requests are refused as "busy"."""

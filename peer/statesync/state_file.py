@@ -17,7 +17,7 @@ from typing import BinaryIO, NamedTuple
 
 import torch
 
-from peer.core.state import State
+from peer.replica.state import State
 from peer.statesync.blocks import BlockLayout, BlockValues
 from peer.system import files
 

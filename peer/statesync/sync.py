@@ -16,12 +16,11 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
-from peer.core.member import Member
-from peer.core.summary import NON_IID_ADVICE, Stage, StateSummary
 from peer.errors import ConfigError
+from peer.events import Skip, StateDecision
 from peer.membership.member_list import MemberList
-from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Skip, StateDecision
+from peer.net.records.member import Member
+from peer.net.records.summary import NON_IID_ADVICE, Stage, StateSummary
 from peer.replica.round_clock import STALL_S
 from peer.statesync.ballots import collect_ballots, read_ballots, round_after
 from peer.statesync.donors import Backoff, rank_donors
@@ -29,9 +28,10 @@ from peer.statesync.fetcher import Candidate, StateFetcher
 from peer.statesync.replacement import Decision, Group, find_groups
 from peer.statesync.replacer import StateReplacer
 from peer.statesync.witnesses import MIN_WITNESSES
-from peer.storage.home import Home
 from peer.system import runtime
-from peer.units import counted
+from peer.system.event_log import EventLog
+from peer.system.home import Home
+from peer.system.units import counted
 
 MAX_DOWNLOADS = 6
 """Maximum number of states that a peer considers before it starts training."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from peer.core.version import check_protocol
 from peer.errors import ProtocolError, Refusal, refusal_from_peer
 from peer.net.base import Stream
-from peer.wire.peer_pb2 import Message, RunRequest, StateRequest
+from peer.net.version import check_protocol
+from peer.net.wire.peer_pb2 import Message, RunRequest, StateRequest
 
 FRAGMENT_BYTES = 16 * 1024
 """Size of the fragments of a block. Each fragment resets the idle timeout, so slow connections do not time out."""

@@ -15,17 +15,17 @@ from contextlib import suppress
 from statistics import median_high, median_low
 from typing import NamedTuple
 
-from peer.core.fingerprint import SIZE, Projection, parse_projection
-from peer.core.member import Member
 from peer.errors import ProtocolError, Unreachable
 from peer.membership.member_list import MemberList
 from peer.membership.quorum import count_votes
+from peer.net.records.fingerprint import SIZE, Projection, parse_projection
+from peer.net.records.member import Member
+from peer.net.wire.peer_pb2 import Message, WitnessRequest, WitnessResponse
 from peer.replica.projection import project_weights
 from peer.statesync.blocks import BlockLayout, BlockValues
 from peer.statesync.state_file import StateFile
 from peer.system import runtime
 from peer.system.tasks import task_group
-from peer.wire.peer_pb2 import Message, WitnessRequest, WitnessResponse
 
 MIN_WITNESSES, MAX_WITNESSES = 2, 8
 """Number of witnesses that can outvote a donor, and the number that is asked."""

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from peer.errors import ConfigError
-from peer.units import size
+from peer.system.units import size
 
 FULL = (errno.ENOSPC, errno.EDQUOT)
 """Error codes that indicate a full disk or an exceeded quota."""

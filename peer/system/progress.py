@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from threading import Event, Thread
 
-from peer.units import duration
+from peer.system.units import duration
 
 MAX_SILENCE_S = 25.0
 

@@ -18,13 +18,13 @@ from peer.averaging.delta import Delta
 from peer.averaging.pacing import BandwidthBudget
 from peer.averaging.protocol import MAX_FRAME_BYTES
 from peer.averaging.trust import Effect
-from peer.core.version import PROTOCOL
 from peer.errors import Unreachable
-from peer.lm.evaluation import WeightSpread
+from peer.lm.training.evaluation import WeightSpread
 from peer.net.base import cancel_tasks
+from peer.net.memory_network import MemoryHub
+from peer.net.version import PROTOCOL
+from peer.net.wire.peer_pb2 import Ack, Frame, Inquiry, Message, Offer, Outcome
 from peer.replica.step_queue import StepQueue
-from peer.simulation.memory_network import MemoryHub
-from peer.wire.peer_pb2 import Ack, Frame, Inquiry, Message, Offer, Outcome
 from tests.support.exchange_peer import DEADLINE_S, RUN, SLICED, ExchangePeer, disable_clipping, training, until
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, stuck
 from tests.support.shaped_network import ShapedNetwork, Uplink

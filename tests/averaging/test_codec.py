@@ -17,9 +17,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from peer.averaging.codec import CODECS, ONE_BIT_CODECS
 from peer.averaging.delta import SlicedModel
 from peer.averaging.protocol import ExchangeState
-from peer.core.state import Tensors
-from peer.core.token_count import partner_pull
 from peer.errors import ProtocolError, Refusal
+from peer.net.records.token_count import partner_pull
+from peer.replica.state import Tensors
 from tests.support.tensors import Pair, dense, normal, squared_distance
 
 SHAPE = (64, 64)

@@ -14,9 +14,9 @@ import torch
 from peer.averaging import delta as delta_module
 from peer.averaging.delta import Delta, SlicedModel
 from peer.averaging.trust import Effect
-from peer.run import ExchangeConfig
-from peer.simulation.memory_network import MemoryHub
-from peer.wire.peer_pb2 import Message
+from peer.net.memory_network import MemoryHub
+from peer.net.wire.peer_pb2 import Message
+from peer.run.definition import ExchangeConfig
 from tests.support.exchange_peer import RUN, ExchangePeer, shared_weights, training, until
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream
 

@@ -7,7 +7,7 @@ import math
 import pytest
 
 from peer.averaging.divergence import ALARM_OFF, ALARM_ON, MIN_SLICES, DivergenceMonitor, estimate_divergence
-from peer.lm.evaluation import WeightSpread
+from peer.lm.training.evaluation import WeightSpread
 from tests.support.tensors import Pair, normal
 
 

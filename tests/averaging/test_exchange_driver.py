@@ -13,14 +13,14 @@ from peer.averaging.delta import SlicedModel
 from peer.averaging.exchange import LEAVING
 from peer.averaging.exchange_driver import FRAME_S, MAX_EXCHANGE_S, MIN_FRAME_BYTES, ExchangeDriver
 from peer.averaging.protocol import ExchangeProtocol, ExchangeState
-from peer.core.state import State
 from peer.net.base import Stream
+from peer.net.memory_network import MemoryHub
+from peer.net.wire.peer_pb2 import Ack, Frame, Message
+from peer.replica.state import State
 from peer.replica.weights_lock import WeightsLock
 from peer.replica.weights_view import WeightsView
-from peer.simulation.memory_network import MemoryHub
 from peer.simulation.virtual_runtime import VirtualProcess
 from peer.system import runtime
-from peer.wire.peer_pb2 import Ack, Frame, Message
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, no_fault, stuck
 
 pytestmark = pytest.mark.virtual

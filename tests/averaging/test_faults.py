@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from peer.averaging.protocol import Event, ExchangeState
-from peer.simulation.memory_network import MemoryHub
+from peer.net.memory_network import MemoryHub
 from tests.support.exchange_peer import ExchangePeer, training, until
 from tests.support.faults import (
     DEADLINE_S,

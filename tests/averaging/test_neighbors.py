@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 
 from peer.averaging.neighbors import DEGREE, MAX_SILENT_EXCHANGES, Neighbors
-from peer.core.member import Member
+from peer.net.records.member import Member
 
 SWARM = [Member("run", f"peer{number}", ("address",), 0, 0, 0.0) for number in range(400)]
 

@@ -7,13 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from peer import events
 from peer.averaging.divergence import ALARM_ON
 from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
 from peer.errors import Refusal
-from peer.monitoring import event_log, events
-from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import EventRecord
+from peer.events import EventRecord
+from peer.system import event_log
+from peer.system.event_log import EventLog
 
 EXCHANGE = events.ExchangeDone("cd", "initiator", 4, 4, 2, 0.5, 1000, 2000, 0.5, 0.1, 2e7, 0.01)
 BUSY = Refusal("busy", "it is in another exchange")

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peer.averaging.partners import BUSY_REST_S, LONGEST_REST_S, RELAYED_EVERY, Backoff, PeerScores, choose_partner
-from peer.core.member import Member
 from peer.errors import Refusal
+from peer.net.records.member import Member
 
 NOW_S = 1_000_000.0
 ANNA = Member("run", "anna", ("10.0.0.1:4000",), 5, 0, NOW_S + 60)

@@ -16,9 +16,9 @@ from torch import Tensor
 from peer.averaging.codec import CODECS
 from peer.averaging.delta import Batch
 from peer.averaging.protocol import FINAL, MAX_FRAME_BYTES, TABLE, Event, ExchangeProtocol, ExchangeState
-from peer.core.state import Tensors
 from peer.errors import ProtocolError, Refusal
-from peer.wire.peer_pb2 import Abort, Ack, Commit, Done, Frame, Message, Offer
+from peer.net.wire.peer_pb2 import Abort, Ack, Commit, Done, Frame, Message, Offer
+from peer.replica.state import Tensors
 from tests.support.tensors import Pair, Tamper, dense, normal, squared_distance
 
 SHAPES: dict[str, tuple[int, ...]] = {"w": (96, 64), "bias": (40,), "v": (32, 96), "gain": (1,), "empty": (0, 4)}

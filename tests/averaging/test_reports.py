@@ -9,8 +9,8 @@ import pytest
 
 from peer.averaging.neighbors import DEGREE
 from peer.averaging.reports import MIN_LAG_S, Report, find_suspects, median_report
-from peer.core.summary import StateSummary
-from peer.wire.peer_pb2 import Offer
+from peer.net.records.summary import StateSummary
+from peer.net.wire.peer_pb2 import Offer
 
 MEMBERS = [f"p{index}" for index in range(32)]
 HOSTILE, HONEST = MEMBERS[:8], MEMBERS[8:]

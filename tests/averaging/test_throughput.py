@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from peer.averaging.pacing import BandwidthBudget
-from peer.simulation.memory_network import MemoryHub
+from peer.net.memory_network import MemoryHub
 from tests.support.exchange_peer import RUN, SLICED, ExchangePeer, training
 from tests.support.faulty_stream import FaultyNetwork
 from tests.support.shaped_network import ShapedNetwork, Uplink

@@ -13,11 +13,10 @@ import torch
 from click.testing import CliRunner
 
 from peer.cli.doctor import command
-from peer.core.access import AccessList
-from peer.core.amendment import Amendment
-from peer.daemon import diagnostics
-from peer.daemon.config import Config
-from peer.daemon.diagnostics import (
+from peer.errors import ConfigError
+from peer.lm.daemon import diagnostics
+from peer.lm.daemon.config import Config
+from peer.lm.daemon.diagnostics import (
     Finding,
     check_bootstraps,
     check_connections,
@@ -28,21 +27,22 @@ from peer.daemon.diagnostics import (
     check_swarm,
     diagnose,
 )
-from peer.errors import ConfigError
-from peer.identity import Identity
 from peer.lm.manifest import Manifest
-from peer.membership.amendment_store import AmendmentStore
-from peer.membership.organizer import create_run
 from peer.net.base import BootstrapFailure, IncomingStream, Reachability
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.net.identity import Identity
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.run.access import AccessList
+from peer.run.amendment import Amendment
+from peer.run.amendment_store import AmendmentStore
+from peer.run.organizer import create_run
 from peer.statesync.run_config import RunConfigServer
-from peer.storage.home import Home
+from peer.system.home import Home
 from tests.support import fork_server
 from tests.support.process_swarm import DEADLINE_S, ProcessSwarm, run_peer
 from tests.support.small_disk import SmallDisk
 
 PATIENT = """
-from peer.daemon import diagnostics
+from peer.lm.daemon import diagnostics
 for name in ("SWARM", "BOOTSTRAP", "RUN", "CALL"):
     setattr(diagnostics, f"{name}_TIMEOUT_S", 240.0)
 from peer.cli.main import main

@@ -16,14 +16,14 @@ from huggingface_hub import ModelCard
 from peer.cli.eval import command as evaluate
 from peer.cli.export import command
 from peer.cli.home import checkpoints_command as list_checkpoints
-from peer.core.state import State
-from peer.core.validation import Validation
-from peer.daemon.run_data import pin_corpus
 from peer.errors import ConfigError
+from peer.lm.daemon.run_data import pin_corpus
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, tokenizer
-from peer.storage import checkpoint, checkpoint_list
-from peer.storage.home import Home
+from peer.net.records.validation import Validation
+from peer.replica.checkpoints import checkpoint, checkpoint_list
+from peer.replica.state import State
+from peer.system.home import Home
 from tests.support.messages import collect_messages
 
 NANO = Manifest.preset("gpt-nano")

@@ -12,12 +12,12 @@ from click import UsageError
 from click.testing import CliRunner
 
 from peer.cli.generate import command
-from peer.core.state import State
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.storage import checkpoint
-from peer.storage.home import Home
+from peer.replica.checkpoints import checkpoint
+from peer.replica.state import State
+from peer.system.home import Home
 from tests.support.process_swarm import DEADLINE_S, PEER
 
 RUN = Manifest.preset("gpt-nano")

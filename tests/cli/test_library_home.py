@@ -10,11 +10,11 @@ from click.testing import CliRunner
 
 import peer
 from peer.cli.main import group
-from peer.identity import Identity
-from peer.membership.amendment_store import AmendmentStore
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
-from peer.storage.home import Home
-from peer.web.pages import HomePage
+from peer.monitoring.dashboard.pages import HomePage
+from peer.net.identity import Identity
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.run.amendment_store import AmendmentStore
+from peer.system.home import Home
 
 
 def test_a_library_run_is_inspected_and_amended(tmp_path: Path) -> None:

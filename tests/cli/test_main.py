@@ -21,12 +21,11 @@ from typing import Any
 import pytest
 
 from docs.cli import reference
-from peer import __version__
+from peer import __version__, events
 from peer.cli.join import Printer, describe
 from peer.cli.main import COMMANDS, limit_openmp_spinning, main
 from peer.errors import ConfigError, Unreachable
-from peer.monitoring import events
-from peer.storage.home import Home
+from peer.system.home import Home
 from tests.support.process_swarm import PEER, children, gone
 from tests.support.sample_events import ALARM, ROLLED_BACK, ROUND, START, STOP, SYNCED, VALIDATED, write_log
 
@@ -189,7 +188,7 @@ def test_exit_status_depends_on_the_error_type(
     def fail(*_: Any) -> None:
         raise error
 
-    monkeypatch.setattr("peer.daemon.config.Config.load", fail)
+    monkeypatch.setattr("peer.lm.daemon.config.Config.load", fail)
     assert run("join") == status
     assert capsys.readouterr().err.startswith(message)
 
@@ -199,7 +198,7 @@ def test_a_missing_temporary_folder_is_reported_with_advice(
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", None)
     monkeypatch.setattr(tempfile, "_candidate_tempdir_list", lambda: ["/proc"])
-    monkeypatch.setattr("peer.daemon.config.Config.load", lambda _: tempfile.gettempdir())
+    monkeypatch.setattr("peer.lm.daemon.config.Config.load", lambda _: tempfile.gettempdir())
     assert run("join") == 1
     assert "set TMPDIR to another folder" in capsys.readouterr().err
 

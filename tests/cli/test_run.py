@@ -17,19 +17,19 @@ from click.testing import CliRunner
 
 from peer.cli.help import link_argument
 from peer.cli.run import command
-from peer.core.amendment import Amendment
-from peer.core.member import Member
-from peer.core.state import State
 from peer.errors import ConfigError
-from peer.identity import Identity
 from peer.lm.definition import Definition
 from peer.lm.manifest import Manifest
-from peer.membership.amendment_store import AmendmentStore
-from peer.membership.organizer import resolve_peer_id
+from peer.net.identity import Identity
 from peer.net.join_link import JoinLink
-from peer.storage import checkpoint, checkpoint_list
-from peer.storage.home import Home
+from peer.net.records.member import Member
+from peer.replica.checkpoints import checkpoint, checkpoint_list
+from peer.replica.state import State
+from peer.run.amendment import Amendment
+from peer.run.amendment_store import AmendmentStore
+from peer.run.organizer import resolve_peer_id
 from peer.system import files
+from peer.system.home import Home
 from tests.support.process_swarm import DEADLINE_S
 
 NODE = "/ip4/203.0.113.5/tcp/7700/p2p/12D3KooWP9TBWwJ4zU7iGMT7ZwaFK8MoTgYqcCLtKdFumW6AfJ2Z"

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from peer.cli.service import command
 from peer.errors import ConfigError
-from peer.storage.home import Home
+from peer.system.home import Home
 
 
 def test_every_used_home_gets_a_unit_that_systemd_accepts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

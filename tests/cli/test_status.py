@@ -14,14 +14,14 @@ import pytest
 import torch
 from click.testing import CliRunner, Result
 
+from peer import events
 from peer.cli.home import pause_command, resume_command
 from peer.cli.home import status_command as command
-from peer.core.state import state_of
 from peer.errors import REASONS, ConfigError
-from peer.monitoring import events
 from peer.monitoring.status import UNCONFIRMED, Incident, fold, read_status
-from peer.storage import checkpoint
-from peer.storage.home import Home
+from peer.replica.checkpoints import checkpoint
+from peer.replica.state import state_of
+from peer.system.home import Home
 from tests.support.process_swarm import Processes
 from tests.support.sample_events import (
     ALARM,
@@ -228,7 +228,7 @@ def test_each_state_needs_its_evidence_and_a_responsive_process(
 
 
 def test_blocking_work_keeps_the_lock_renewed(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.storage.home.RENEW_S", 0.001)
+    monkeypatch.setattr("peer.system.home.RENEW_S", 0.001)
     with daemon(home):
         os.utime(home.lock_file, (0, 0))
         assert read_status(home).state == "unresponsive"

@@ -21,13 +21,13 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from peer.cli.top import chart, command, screen
-from peer.core.liveness import LIFE_S
-from peer.core.member import Claims, Member
+from peer.events import Event, Round
 from peer.membership.member_list import PeerList
-from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Event, Round
 from peer.monitoring.status import assess, fold
-from peer.storage.home import Home
+from peer.net.records.liveness import LIFE_S
+from peer.net.records.member import Claims, Member
+from peer.system.event_log import EventLog
+from peer.system.home import Home
 from tests.support.process_swarm import PEER
 from tests.support.sample_events import EXCHANGE, ROUND, SAVED, SILENT, START, STOP, records, write_log
 

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
+from peer import events
 from peer.errors import ConfigError
-from peer.monitoring import events
-from peer.monitoring.events import Event
-from peer.storage.home import Home
+from peer.events import Event
+from peer.system.home import Home
 from tests.compose.swarm import COMPOSE
 from tests.support.sample_events import ROUND, STALLED, START, WAITING
 

@@ -17,24 +17,24 @@ from click.testing import CliRunner
 
 from peer.averaging.codec import CODECS
 from peer.averaging.delta import Delta, SlicedModel
-from peer.benchmark.runner import list_checks, run_check
 from peer.cli.main import group
-from peer.core.state import State, Tensors, all_finite, shapes_of
-from peer.daemon.diagnostics import check_device
 from peer.errors import ConfigError
+from peer.lm.benchmark.runner import list_checks, run_check
+from peer.lm.daemon.diagnostics import check_device
 from peer.lm.device import choose_backend, choose_device
-from peer.lm.evaluation import HeldOutComparison
-from peer.lm.gradient_accumulation import GradientAccumulator
-from peer.lm.lora import LoraConfig
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.lm.placement import Placement
-from peer.lm.trainer import Trainer
-from peer.optim.outer import outer_step
+from peer.lm.models.lora import LoraConfig
+from peer.lm.training.evaluation import HeldOutComparison
+from peer.lm.training.gradient_accumulation import GradientAccumulator
+from peer.lm.training.placement import Placement
+from peer.lm.training.trainer import Trainer
+from peer.replica.checkpoints import checkpoint, checkpoint_list
+from peer.replica.outer_step import outer_step
+from peer.replica.state import State, Tensors, all_finite, shapes_of
 from peer.replica.weights_view import WeightsView
-from peer.run import ExchangeConfig
-from peer.storage import checkpoint, checkpoint_list
-from peer.storage.home import Home
+from peer.run.definition import ExchangeConfig
+from peer.system.home import Home
 from tests.support.local_training import LocalPeer, assert_equal, sequences, tiny
 from tests.support.memory_swarm import MemorySwarm, real_time_run
 from tests.support.second_device import twin
@@ -236,7 +236,7 @@ async def test_a_daemon_validates_replaces_its_state_and_recovers_from_nan(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, offloaded: bool
 ) -> None:
     monkeypatch.setattr("peer.replica.validator.VALIDATION_SHARE", math.inf)
-    monkeypatch.setattr("peer.daemon.setup.MAX_SEQUENCES", 4)
+    monkeypatch.setattr("peer.lm.daemon.setup.MAX_SEQUENCES", 4)
     CARD.free_bytes *= not offloaded
     swarm = MemorySwarm(tmp_path, replace(RUN, inner_steps=2))
     await swarm.join("ann", rounds=30, device="cpu")

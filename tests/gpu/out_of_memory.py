@@ -22,20 +22,20 @@ from torch import Tensor
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
-from peer.core.scratch import Scratch
-from peer.core.state import SCALARS, State, Tensors
 from peer.errors import OutOfMemory, ProtocolError
-from peer.monitoring.event_log import EventLog
-from peer.optim.inner import InnerConfig
-from peer.optim.outer import outer_step
-from peer.replica.checkpointer import Checkpointer
+from peer.lm.optim.config import InnerConfig
+from peer.replica.checkpoints import checkpoint, checkpoint_list
+from peer.replica.checkpoints.checkpointer import Checkpointer
+from peer.replica.outer_step import outer_step
 from peer.replica.replica import Replica
+from peer.replica.scratch import Scratch
+from peer.replica.state import SCALARS, State, Tensors
 from peer.replica.validator import Validator
 from peer.replica.weights_view import WeightsView
-from peer.run import OuterConfig, Run
+from peer.run.definition import OuterConfig, Run
 from peer.statesync.replacement import Group
 from peer.statesync.replacer import StateReplacer
-from peer.storage import checkpoint, checkpoint_list
+from peer.system.event_log import EventLog
 from tests.support.memory_swarm import MemorySwarm, real_time_run, saved_state
 from tests.support.second_device import twin
 from tests.support.second_device.twin import CARD

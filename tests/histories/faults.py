@@ -8,13 +8,13 @@ import random
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, ClassVar, Literal, Self
 
-from peer.core.amendment import Amendment
 from peer.errors import ConfigError
-from peer.membership import organizer
-from peer.membership.amendment_store import AmendmentStore
+from peer.replica.checkpoints import checkpoint_list
+from peer.run import organizer
+from peer.run.amendment import Amendment
+from peer.run.amendment_store import AmendmentStore
 from peer.statesync.rollback import pin_checkpoint
-from peer.storage import checkpoint_list
-from peer.storage.home import Home
+from peer.system.home import Home
 
 if TYPE_CHECKING:
     from tests.histories.world import World

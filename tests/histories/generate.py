@@ -7,8 +7,8 @@ import random
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from peer.run import ExchangeConfig, Run
-from peer.simulation.memory_network import Connection
+from peer.net.memory_network import Connection
+from peer.run.definition import ExchangeConfig, Run
 from tests.histories.faults import (
     KINDS,
     Amend,

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Literal, NamedTuple
 
-from peer.core.amendment import Amendment
-from peer.monitoring.events import EventRecord
+from peer.events import EventRecord
+from peer.run.amendment import Amendment
 from peer.system import runtime
 from tests.histories.faults import Fault
 from tests.histories.generate import Plan

@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Literal, get_args
 
 import torch
 
-from peer.core.member import Claims
-from peer.core.state import hash_model, state_of
-from peer.core.summary import StateSummary
-from peer.core.validation import Validation
 from peer.errors import ProtocolError, Unreachable
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream
+from peer.net.memory_network import MemoryNetwork
+from peer.net.records.member import Claims
+from peer.net.records.summary import StateSummary
+from peer.net.records.validation import Validation
+from peer.net.wire.peer_pb2 import Answer, Message
 from peer.replica.replica import Replica
-from peer.simulation.memory_network import MemoryNetwork
+from peer.replica.state import hash_model, state_of
 from peer.statesync.server import StateServer
 from peer.system.tasks import background
-from peer.wire.peer_pb2 import Answer, Message
 from tests.histories.faults import Fault
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from itertools import combinations, islice, pairwise, permutations, product
 from typing import NamedTuple
 
 from peer.errors import ConfigError
-from peer.run import MIN_ROUNDS
+from peer.run.definition import MIN_ROUNDS
 from tests.histories.faults import Amend, Error, FullDisk, LostDisk, Partition, Pause
 from tests.histories.history import History, Life
 from tests.histories.intruder import Intrusion

@@ -6,16 +6,16 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from unittest.mock import patch
 
-from peer.core.fingerprint import Projection
-from peer.core.state import Tensors
-from peer.monitoring.error_alarm import ErrorAlarm
+from peer.net.records.fingerprint import Projection
+from peer.node.ending import Ending
+from peer.node.health import HealthMonitor
+from peer.node.node import Node
+from peer.node.verdict import Outcome, Verdict
 from peer.replica import replica
 from peer.replica.projection import project_weights
+from peer.replica.state import Tensors
 from peer.statesync import replacement, server, witnesses
-from peer.swarm.ending import Ending
-from peer.swarm.health import HealthMonitor
-from peer.swarm.node import Node
-from peer.swarm.verdict import Outcome, Verdict
+from peer.system.error_alarm import ErrorAlarm
 
 Mutation = Callable[[], AbstractContextManager[None]]
 

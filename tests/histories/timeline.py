@@ -6,7 +6,7 @@ import hashlib
 import re
 from collections.abc import Iterator
 
-from peer.monitoring.events import EventRecord
+from peer.events import EventRecord
 from tests.histories.history import History
 
 _FORMATS = {

@@ -21,23 +21,23 @@ import torch
 
 import peer
 from peer.auxiliary import mix
-from peer.core.state import state_of
 from peer.errors import PeerError, ProtocolError, Unreachable
-from peer.identity import Identity
-from peer.lm.swarm_weights import WeightsFetcher
-from peer.membership import organizer
-from peer.membership.amendment_store import AmendmentStore
+from peer.events import EventRecord
+from peer.lm.export.swarm_weights import WeightsFetcher
 from peer.membership.member_list import MemberList
-from peer.monitoring.events import EventRecord
 from peer.net.base import Member, Serve, Stream
-from peer.simulation.memory_network import Connection, MemoryHub, MemoryNetwork
+from peer.net.identity import Identity
+from peer.net.memory_network import Connection, MemoryHub, MemoryNetwork
+from peer.replica.checkpoints import checkpoint
+from peer.replica.state import state_of
+from peer.run import organizer
+from peer.run.amendment_store import AmendmentStore
 from peer.simulation.virtual_runtime import EPOCH_S, VirtualProcess
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import Download
 from peer.statesync.state_file import StateFile
-from peer.storage import checkpoint
-from peer.storage.home import Home
 from peer.system import runtime
+from peer.system.home import Home
 from tests.histories.history import ExportResult, History, Life, SwarmExport
 from tests.histories.intruder import APPOINTED, Intrusion
 from tests.histories.task import LR, Model

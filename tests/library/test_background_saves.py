@@ -15,9 +15,9 @@ import torch
 from torch import nn
 
 import peer
-from peer.monitoring.events import EventRecord
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
-from peer.storage import checkpoint
+from peer.events import EventRecord
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.replica.checkpoints import checkpoint
 from tests.support.waiting import DEADLINE_S
 
 RUN = peer.Run("counting", rounds=1_000_000, inner_steps=1)

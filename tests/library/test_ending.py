@@ -15,12 +15,12 @@ from torch import nn
 from torch.testing import assert_close
 
 import peer
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import Download
 from peer.statesync.state_file import StateFile
-from peer.storage import checkpoint, checkpoint_list
-from peer.swarm.swarm import EXIT_TIMEOUT_S
+from peer.swarm import EXIT_TIMEOUT_S
 from peer.system import runtime
 from tests.support.messages import collect_messages
 from tests.support.script import Script, flatten
@@ -320,7 +320,7 @@ def test_steps_after_the_end_of_the_run_do_not_change_the_model(tmp_path: Path) 
 
 FLAT_SCRIPT = """
 import sys, torch, peer
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.net.memory_network import MemoryHub, MemoryNetwork
 swarm = peer.Swarm(peer.Run("flat", rounds=9, inner_steps=9), sys.argv[1], network=MemoryNetwork(MemoryHub(), "ann"))
 model = torch.nn.Linear(2, 2)
 opt = peer.Optimizer(swarm, model, torch.optim.SGD(model.parameters()))

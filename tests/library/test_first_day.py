@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 
 import peer
-from peer.simulation.memory_network import MemoryHub
-from peer.storage.home import Home
+from peer.net.memory_network import MemoryHub
+from peer.system.home import Home
 from tests.support.messages import collect_messages
 from tests.support.script import Script
 
@@ -51,7 +51,7 @@ async def test_friends_with_different_classes_are_told_about_non_iid(tmp_path: P
 
 
 def test_a_data_worker_without_a_main_guard_is_told_about_the_guard(tmp_path: Path) -> None:
-    code = "import sys; from peer.storage.home import Home; Home(sys.argv[1]).lock('', '').__enter__()"
+    code = "import sys; from peer.system.home import Home; Home(sys.argv[1]).lock('', '').__enter__()"
     with Home(tmp_path).lock("run", "ann"):
         done = subprocess.run([sys.executable, "-c", code, tmp_path], capture_output=True, text=True, check=False)
     assert '__name__ == "__main__"' in done.stderr.splitlines()[-1]

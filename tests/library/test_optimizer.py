@@ -17,11 +17,11 @@ from torch.testing import assert_close
 
 import peer
 from peer.monitoring.status import read_status
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.node.health import Phase
+from peer.replica.checkpoints import checkpoint_list
 from peer.replica.weights_view import WeightsView
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
-from peer.storage import checkpoint_list
-from peer.storage.home import Home
-from peer.swarm.health import Phase
+from peer.system.home import Home
 from tests.support.markdown import rows
 from tests.support.small_cnn import batch_loss, small_cnn
 from tests.support.waiting import DEADLINE_S, wait_until

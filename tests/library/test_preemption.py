@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import peer
-from peer.identity import Identity
-from peer.storage import checkpoint_list
+from peer.net.identity import Identity
+from peer.replica.checkpoints import checkpoint_list
 from tests.support.process_swarm import Processes
 
 pytestmark = pytest.mark.slow
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 SWARM = """
 import signal, sys, time, torch, peer
 from pathlib import Path
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.net.memory_network import MemoryHub, MemoryNetwork
 home = Path(sys.argv[1])
 run = peer.Run("preempted", rounds=10**6, inner_steps=2)
 swarm = peer.Swarm(run, home, network=MemoryNetwork(MemoryHub(), "ann"))
@@ -34,13 +34,13 @@ while not opt.finished:
 opt.finish()
 """
 TRAINER = """
-from tests.library.test_integrations import make_trainer
+from tests.integrations.test_integrations import make_trainer
 trainer = make_trainer(home.parent, enable_jit_checkpoint=JIT, disable_tqdm=True, save_strategy="no")
 peer.integrations.connect(trainer, swarm)
 trainer.train()
 """
 LIGHTNING = """
-from tests.library.test_integrations import fit
+from tests.integrations.test_integrations import fit
 fit("lightning.pytorch", swarm)
 """
 HANDLER = "signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))\n"

@@ -14,7 +14,7 @@ from torch import nn, optim
 from torch.optim import lr_scheduler
 
 import peer
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.net.memory_network import MemoryHub, MemoryNetwork
 from tests.support.messages import collect_messages
 
 RUN = peer.Run("schedule", rounds=4, inner_steps=4)

@@ -10,7 +10,7 @@ import pytest
 
 import peer
 from peer.net.base import Serve
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.net.memory_network import MemoryHub, MemoryNetwork
 from tests.support.process_swarm import Processes
 
 

@@ -15,10 +15,10 @@ from torch.testing import assert_close
 
 import peer
 from peer.monitoring.status import read_status
-from peer.run import ExchangeConfig
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.run.definition import ExchangeConfig
 from peer.statesync.blocks import WEIGHT_BITS
-from peer.storage.home import Home
+from peer.system.home import Home
 from tests.support.memory_swarm import VIRTUAL_DEADLINE_S
 from tests.support.small_cnn import batch_loss, small_cnn
 
@@ -107,6 +107,6 @@ import peer
 assert snapshot() == before and "torch" not in sys.modules and len(peer.__all__) < 12
 from peer import *
 assert peer.integrations.connect
-assert not {"transformers", "datasets", "lightning", "peer.lm", "peer.daemon"} & sys.modules.keys()
+assert not {"transformers", "datasets", "lightning", "peer.lm", "peer.lm.daemon"} & sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", script], check=True)

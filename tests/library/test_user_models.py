@@ -13,8 +13,8 @@ from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 import peer
-from peer.core.state import hash_model, state_of
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.replica.state import hash_model, state_of
 from tests.support.messages import collect_messages
 from tests.support.script import Script
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from peer.daemon.config import Config
 from peer.errors import ConfigError
+from peer.lm.daemon.config import Config
 from peer.lm.device import DTYPES, choose_backend, choose_device, default_dtype
 
 

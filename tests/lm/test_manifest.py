@@ -13,11 +13,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peer.errors import ConfigError
-from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.lm.models import configs, tokenizer
-from peer.optim.inner import InnerConfig
-from peer.run import SIGNED_PREFIX, OuterConfig
+from peer.lm.optim.config import InnerConfig
+from peer.net.identity import Identity
+from peer.run.definition import SIGNED_PREFIX, OuterConfig
 
 NANO = 'model = "gpt-nano"\n'
 

@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peer.cli.run import command
-from peer.core.forecast import Forecast, Machine, estimate_speedup
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
 from peer.lm.planning import plan_run
+from peer.run.forecast import Forecast, Machine, estimate_speedup
 
 MACHINES = st.lists(st.builds(Machine, st.floats(1e-3, 1e6), st.floats(1e-3, 1e6), st.integers(1, 400)), min_size=1)
 RUN = Manifest.preset("gpt-125m")

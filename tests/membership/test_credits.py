@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.core.member import Claims, Member
 from peer.membership.credits import TOLERANCE, Credit, update_credits
+from peer.net.records.member import Claims, Member
 
 
 def credit(claims: list[int], tokens: int, known: tuple[Credit, ...] = ()) -> tuple[Credit, ...]:

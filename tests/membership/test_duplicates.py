@@ -8,10 +8,10 @@ import pytest
 
 import peer
 from peer.lm.manifest import Manifest
-from peer.membership.organizer import create_run, is_organizer
 from peer.net.join_link import JoinLink
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
-from peer.storage.home import Home
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.run.organizer import create_run, is_organizer
+from peer.system.home import Home
 from tests.support.join_command import start
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 

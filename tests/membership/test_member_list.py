@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from peer.core.liveness import LIFE_S, SHORTEST_INTERVAL_S
-from peer.core.member import Claims, Member
 from peer.membership import member_list
 from peer.membership.member_list import MemberList, PeerList
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.net.records.liveness import LIFE_S, SHORTEST_INTERVAL_S
+from peer.net.records.member import Claims, Member
 from peer.system import runtime
 from tests.support.fake_donor import refuse_calls, start_client
 from tests.support.memory_swarm import MemorySwarm, tiny_run

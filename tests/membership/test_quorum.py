@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.core.liveness import LIFE_S
-from peer.core.member import Claims, Member
-from peer.core.summary import StateSummary
 from peer.membership.quorum import MAX_VOTERS, Presence, Quorum, Result, count_votes, find_majority
 from peer.net.dht_keys import key_of
+from peer.net.records.liveness import LIFE_S
+from peer.net.records.member import Claims, Member
+from peer.net.records.summary import StateSummary
 
 
 def ballots(yes: int, no: int = 0, silent: int = 0) -> dict[str, bool | None]:

@@ -8,11 +8,11 @@ from random import Random
 
 import pytest
 
-from peer.core.liveness import LIFE_S, LONGEST_INTERVAL_S, refresh_interval_s
-from peer.core.member import Member
-from peer.core.version import Version
 from peer.membership.sampling import CAPACITY, CLOCK_SLACK_S, MAX_PER_PARTNER, PeerSample
 from peer.net.dht_keys import CORRECTION, KEYS_PER_READ, SwarmSize, key_of, number_of_keys
+from peer.net.records.liveness import LIFE_S, LONGEST_INTERVAL_S, refresh_interval_s
+from peer.net.records.member import Member
+from peer.net.version import Version
 
 NOW_S, VERSION = 1_000_000.0, Version()
 

@@ -1,4 +1,4 @@
-"""`peer.monitoring.event_log`: events round-trip through the log, and docs/events.md matches the event classes."""
+"""`peer.system.event_log`: events round-trip through the log, and docs/events.md matches the event classes."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from peer import events
+from peer.events import Event, EventRecord
 from peer.lm.manifest import Manifest
-from peer.monitoring import event_log, events
-from peer.monitoring.event_log import COMPLETE_FILES, KEPT_FILES, LIMIT_BYTES, EventLog, Tail, log_files
-from peer.monitoring.events import Event, EventRecord
-from peer.storage.home import Home
-from peer.web.dashboard import HomeReader
+from peer.monitoring.dashboard.overview import HomeReader
+from peer.system import event_log
+from peer.system.event_log import COMPLETE_FILES, KEPT_FILES, LIMIT_BYTES, EventLog, Tail, log_files
+from peer.system.home import Home
 from tests.support.sample_events import ALARM, BUSY, EXCHANGE, ROUND, VALIDATED, daemon
 from tests.support.small_disk import limit_file_size
 

@@ -15,12 +15,12 @@ import pytest
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from peer.daemon.config import Config
+from peer import events
 from peer.errors import REASONS, ConfigError
-from peer.monitoring import events
-from peer.monitoring.events import Event
+from peer.events import Event
+from peer.lm.daemon.config import Config
 from peer.monitoring.prometheus import StatusCollector, serve_metrics
-from peer.storage.home import Home
+from peer.system.home import Home
 from tests.support.sample_events import (
     ALARM,
     BUSY,

@@ -8,11 +8,11 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
-from peer.core.liveness import LIFE_S
-from peer.identity import Identity
 from peer.net.addresses import with_key
 from peer.net.base import Member, Network
 from peer.net.dht import Dht, sign_record
+from peer.net.identity import Identity
+from peer.net.records.liveness import LIFE_S
 
 ME = Identity(bytes(range(32)))
 OTHER = Identity(bytes(32))

@@ -22,8 +22,8 @@ from typing import Any
 import psutil
 import torch
 
-from peer.identity import Identity
 from peer.net.base import Stream
+from peer.net.identity import Identity
 from peer.net.network import Endpoint, InternetNetwork
 from tests.net.discovery import record_of
 from tests.net.streams import HELLO, S

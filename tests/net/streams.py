@@ -8,11 +8,11 @@ from typing import Any
 
 import grpc.aio
 
-from peer.identity import NAME, Certificate, Identity, issue_certificate
 from peer.net.addresses import parse_peer
 from peer.net.base import Serve, Stream
 from peer.net.grpc_transport import METHOD, SERVICE, GrpcTransport, client_credentials
-from peer.wire.peer_pb2 import Inquiry, Message
+from peer.net.identity import NAME, Certificate, Identity, issue_certificate
+from peer.net.wire.peer_pb2 import Inquiry, Message
 
 S = 60.0
 """Timeout for operations that are expected to succeed."""

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from peer.identity import Identity
 from peer.net.addresses import LOOPBACK
 from peer.net.client import ClientOptions, connect
+from peer.net.identity import Identity
 from peer.net.network import RELAYS, Endpoint, InternetNetwork
 from tests.net.discovery import record_of, wait_until
 from tests.net.streams import HELLO, S, ask, echo

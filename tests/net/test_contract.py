@@ -13,11 +13,11 @@ import pytest
 import pytest_asyncio
 
 from peer.errors import ProtocolError, Unreachable
-from peer.identity import Identity
 from peer.net.base import IncomingStream, Network, Serve, Stream
+from peer.net.identity import Identity
+from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.net.network import Endpoint, InternetNetwork
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
-from peer.wire.peer_pb2 import Abort, Frame, Inquiry, Message
+from peer.net.wire.peer_pb2 import Abort, Frame, Inquiry, Message
 from tests.net.discovery import local, record_of, wait_for_records
 from tests.net.streams import HELLO, S, ask, echo
 

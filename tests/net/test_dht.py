@@ -18,7 +18,6 @@ from typing import Any
 
 import pytest
 
-from peer.identity import Identity
 from peer.net import dht as dht_module
 from peer.net import hivemind_node
 from peer.net.addresses import parse_multiaddr
@@ -27,6 +26,7 @@ from peer.net.dht import KNOWN_FILE, Dht, read_known, sign_record
 from peer.net.dht_keys import KEYS_PER_READ, MAX_PER_KEY, key_of
 from peer.net.hivemind_import import import_hivemind
 from peer.net.hivemind_node import HivemindNode, limit_storage
+from peer.net.identity import Identity
 from tests.net.discovery import ME, OTHER, StartNode, find_each_other, local, record, wait_for_records, wait_until
 
 

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from peer.core.liveness import LIFE_S
-from peer.core.member import Member
 from peer.net.dht_keys import SwarmSize
 from peer.net.network import relay_addresses
+from peer.net.records.liveness import LIFE_S
+from peer.net.records.member import Member
 
 KEY = "ab" * 32
 ANN = Member("run", "ann", (f"{KEY}@203.0.113.1:1", f"{KEY}@[2001:db8::1]:1"), 0, 0, LIFE_S)

@@ -12,12 +12,12 @@ import grpc.aio
 import pytest
 
 from peer.errors import ProtocolError, Unreachable
-from peer.identity import Identity
 from peer.net import grpc_transport
 from peer.net.addresses import with_key
 from peer.net.base import Stream
 from peer.net.grpc_transport import MAX_INCOMING_MESSAGE_BYTES, GrpcTransport, OutboundStream
-from peer.wire.peer_pb2 import Frame, Message
+from peer.net.identity import Identity
+from peer.net.wire.peer_pb2 import Frame, Message
 from tests.net.streams import HELLO, S, ask, echo, plain_call, transport
 
 # ---------------------------------------------------------------- messages
@@ -162,7 +162,7 @@ async def test_closing_cancels_handlers() -> None:
 
 SERVER = """
 import asyncio
-from peer.identity import Identity
+from peer.net.identity import Identity
 from peer.net.grpc_transport import GrpcTransport
 
 async def echo(stream):
@@ -213,7 +213,7 @@ async def test_the_server_listens_on_ipv6_too() -> None:
 SECOND = """
 import asyncio, sys
 from peer.errors import ConfigError
-from peer.identity import Identity
+from peer.net.identity import Identity
 from peer.net.grpc_transport import GrpcTransport
 
 try:

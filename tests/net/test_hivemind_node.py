@@ -19,7 +19,7 @@ def run(code: str) -> str:
 def test_a_network_runs_without_torch_and_prints_nothing() -> None:
     code = """
 import asyncio, pathlib, sys, tempfile
-from peer.identity import Identity
+from peer.net.identity import Identity
 from peer.net.network import InternetNetwork
 
 async def main():

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.daemon.config import Config
 from peer.errors import ConfigError
+from peer.lm.daemon.config import Config
 from peer.net.join_link import MAX_BOOTSTRAPS, PREFIX, JoinLink
 
 KEY = "12D3KooWP9TBWwJ4zU7iGMT7ZwaFK8MoTgYqcCLtKdFumW6AfJ2Z"

@@ -19,13 +19,13 @@ from typing import Any
 import pytest
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
-from peer.identity import Identity
+from peer.events import EventRecord
 from peer.lm.manifest import Manifest
-from peer.monitoring import event_log
-from peer.monitoring.events import EventRecord
 from peer.net.addresses import Multiaddr
+from peer.net.identity import Identity
 from peer.net.lan_discovery import MAX_LAN_PEERS, SERVICE, Announcement, LanDiscovery, is_own_address
 from peer.net.network import InternetNetwork
+from peer.system import event_log
 from tests.net.discovery import wait_until
 from tests.support.process_swarm import PEER
 

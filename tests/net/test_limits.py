@@ -21,7 +21,7 @@ from peer.net.limits import (
     RateLimits,
     TokenBucket,
 )
-from peer.wire.peer_pb2 import Inquiry, Message
+from peer.net.wire.peer_pb2 import Inquiry, Message
 from tests.net.streams import S, ask, echo, transport
 
 # ---------------------------------------------------------------- token bucket

@@ -1,11 +1,11 @@
-"""`peer.simulation.memory_network` features beyond the network contract: killed peers and partitions."""
+"""`peer.net.memory_network` features beyond the network contract: killed peers and partitions."""
 
 from __future__ import annotations
 
 import pytest
 
 from peer.errors import Unreachable
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.net.memory_network import MemoryHub, MemoryNetwork
 from tests.net.discovery import record_of
 from tests.net.streams import HELLO, S, ask, echo
 

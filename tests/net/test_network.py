@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from peer.errors import ConfigError
-from peer.identity import Identity
 from peer.net.addresses import location_of
 from peer.net.client import ClientOptions, connect
 from peer.net.dht import read_known
+from peer.net.identity import Identity
 from peer.net.limits import RateLimits
 from peer.net.network import Endpoint, InternetNetwork
 from tests.net.discovery import local, record_of

@@ -8,7 +8,7 @@ import pytest
 
 from peer.errors import Unreachable
 from peer.net.reachability import ReachabilityMonitor
-from peer.wire.peer_pb2 import DialBackResponse
+from peer.net.wire.peer_pb2 import DialBackResponse
 
 HERE, LIE = "203.0.113.5", "198.51.100.9"
 

@@ -11,15 +11,15 @@ from dataclasses import dataclass
 import grpc.aio
 import pytest
 
-from peer.core.tickets import make_ticket
 from peer.errors import Unreachable
-from peer.identity import Identity
 from peer.net import nat_traversal, relay
 from peer.net.addresses import location_of, split_relay
 from peer.net.grpc_transport import GrpcTransport
+from peer.net.identity import Identity
 from peer.net.nat_traversal import HolePunch, NatTraversal, RelayConnection
 from peer.net.relay import RelayServer, seen_address
-from peer.wire.peer_pb2 import Frame, Invitation, Message
+from peer.net.tickets import make_ticket
+from peer.net.wire.peer_pb2 import Frame, Invitation, Message
 from tests.net.streams import HELLO, S, ask, echo
 
 LARGE = Message(frame=Frame(payload=bytes(range(256)) * 4096))

@@ -11,12 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.core.fingerprint import SIZE, Fingerprint
-from peer.core.summary import StateSummary
-from peer.core.validation import Validation
-from peer.core.version import PROTOCOL, Version
 from peer.errors import ProtocolError
-from peer.identity import Identity
 from peer.net.addresses import with_key
 from peer.net.base import Claims, Member
 from peer.net.dht import (
@@ -25,7 +20,12 @@ from peer.net.dht import (
     open_record,
     sign_record,
 )
-from peer.wire.peer_pb2 import Record, SignedRecord
+from peer.net.identity import Identity
+from peer.net.records.fingerprint import SIZE, Fingerprint
+from peer.net.records.summary import StateSummary
+from peer.net.records.validation import Validation
+from peer.net.version import PROTOCOL, Version
+from peer.net.wire.peer_pb2 import Record, SignedRecord
 from tests.net.discovery import ME, OTHER
 
 PLACES = ("203.0.113.5:7700", "[2001:db8::5]:7700")

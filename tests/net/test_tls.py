@@ -1,4 +1,4 @@
-"""`peer.identity`: attacks on the identity of a peer, over real TLS on loopback."""
+"""`peer.net.identity`: attacks on the identity of a peer, over real TLS on loopback."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from peer.errors import ProtocolError, Unreachable
-from peer.identity import NAME, SHARED_ISSUER, Certificate, Identity, _builder, _name, issue_certificate, signer_of
 from peer.net.addresses import with_key
 from peer.net.base import IncomingStream
 from peer.net.grpc_transport import GrpcTransport
+from peer.net.identity import NAME, SHARED_ISSUER, Certificate, Identity, _builder, _name, issue_certificate, signer_of
 from tests.net.discovery import wait_until
 from tests.net.streams import HELLO, METHOD_PATH, S, echo, plain_call, transport
 

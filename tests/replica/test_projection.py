@@ -9,11 +9,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from peer.core.fingerprint import MAX_FROZEN_DISTANCE, Fingerprint
-from peer.core.state import Tensors
-from peer.core.summary import StateSummary
 from peer.errors import ProtocolError
+from peer.net.records.fingerprint import MAX_FROZEN_DISTANCE, Fingerprint
+from peer.net.records.summary import StateSummary
 from peer.replica.projection import project_frozen, project_weights
+from peer.replica.state import Tensors
 
 SHAPES = {"embedding": (3000, 256), "matrix": (256, 1024), "first_norm": (256,), "second_norm": (256,), "scale": ()}
 

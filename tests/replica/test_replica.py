@@ -11,11 +11,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from peer.core.member import Claims, Member
-from peer.core.state import State
+from peer.net.records.member import Claims, Member
+from peer.replica.checkpoints import checkpoint
 from peer.replica.replica import Replica
-from peer.run import OuterConfig, Run
-from peer.storage import checkpoint
+from peer.replica.state import State
+from peer.run.definition import OuterConfig, Run
 
 RUN = Run("test", rounds=10_000, inner_steps=16)
 

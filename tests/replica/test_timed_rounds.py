@@ -1,9 +1,9 @@
 """`RoundClock` with rounds of a fixed duration, on a virtual clock."""
 
 from peer import Run
-from peer.core.state import State
-from peer.optim.schedule import ScheduleConfig
 from peer.replica.round_clock import RoundClock
+from peer.replica.state import State
+from peer.run.schedule import ScheduleConfig
 
 RUN = Run("timed", rounds=100, round_seconds=10.0, schedule=ScheduleConfig(warmup_rounds=2))
 

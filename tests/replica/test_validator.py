@@ -1,15 +1,15 @@
-"""`peer.replica.validator` and `peer.core.validation`: the validation loss, its cost, and its alarms."""
+"""`peer.replica.validator` and `peer.net.records.validation`: the validation loss, its cost, and its alarms."""
 
 from __future__ import annotations
 
 import pytest
 import torch
 
-from peer.core.validation import Validation
 from peer.errors import Cancelled
+from peer.net.records.validation import Validation
 from peer.replica.loss_monitor import ValidationMonitor
 from peer.replica.validator import Validator
-from peer.run import Run
+from peer.run.definition import Run
 from tests.support.manual_replica import ManualReplica
 
 RUN = Run("test", rounds=10, inner_steps=1)

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from peer.core.state import Tensors
+from peer.replica.state import Tensors
 from peer.simulation.compressed_updates import sparsify_2bit
 from peer.simulation.config import Graph, SynchronousConfig
 from peer.simulation.network_model import Change, Link, Links

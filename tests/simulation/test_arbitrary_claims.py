@@ -1,7 +1,7 @@
 """One peer with arbitrary values in its record, offers and answers cannot keep the honest peers from succeeding.
 
-All peers are simulated, and the liar's network falsifies its messages. tests/lm/test_swarm_weights.py does the same
-for the downloads of an export.
+All peers are simulated, and the liar's network falsifies its messages. tests/lm/export/test_swarm_weights.py does the
+same for the downloads of an export.
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ from google.protobuf.message import Message
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 
-from peer.core import fingerprint
-from peer.core.member import Member
 from peer.errors import ProtocolError
-from peer.identity import Identity
-from peer.lm.agreement import average, find_agreement, median_shares, relative_distance
+from peer.events import EventRecord
 from peer.lm.data.sampler import heldout_batches
 from peer.lm.data.token_files import Corpus
-from peer.lm.evaluation import mean_loss
-from peer.lm.loading import load_weights
-from peer.monitoring.events import EventRecord
+from peer.lm.export.agreement import average, find_agreement, median_shares, relative_distance
+from peer.lm.export.loading import load_weights
+from peer.lm.training.evaluation import mean_loss
 from peer.net.base import Serve, Stream
 from peer.net.dht import RECORD_DOMAIN, open_record, sign_record
+from peer.net.identity import Identity
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.net.records import fingerprint
+from peer.net.records.member import Member
+from peer.net.wire import peer_pb2
+from peer.net.wire.peer_pb2 import Answer, Offer, Record, SignedRecord
 from peer.simulation.config import Experiment
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.simulation.network_model import Change, Links
 from peer.simulation.virtual_peers import World
 from peer.simulation.virtual_swarm import VirtualSwarm
 from peer.system import runtime
-from peer.wire import peer_pb2
-from peer.wire.peer_pb2 import Answer, Offer, Record, SignedRecord
 from tests.support.memory_swarm import CORPUS
 from tests.support.virtual_swarm import CPU, copied, tiny_run
 

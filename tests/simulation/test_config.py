@@ -11,7 +11,7 @@ import pytest
 
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
-from peer.run import OuterConfig
+from peer.run.definition import OuterConfig
 from peer.simulation.config import SYNCHRONOUS, Experiment, Grid, experiment, folder_name
 
 HERE = Path("/somewhere")

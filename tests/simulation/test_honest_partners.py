@@ -7,8 +7,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from peer.events import EventRecord
 from peer.lm.data.token_files import Corpus
-from peer.monitoring.events import EventRecord
 from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change, Link, Links
 from peer.simulation.virtual_peers import World

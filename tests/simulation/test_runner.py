@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from peer.lm.data.token_files import Corpus
-from peer.lm.evaluation import measure_losses
+from peer.lm.training.evaluation import measure_losses
 from peer.simulation import results
 from peer.simulation.config import ALGORITHMS, Experiment, Grid, SynchronousConfig
 from peer.simulation.results import Outcome, Point, Result

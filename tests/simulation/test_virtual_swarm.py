@@ -10,13 +10,13 @@ import torch
 
 from benchmarks.poison import present_weights
 from peer.averaging.pacing import MIN_EXCHANGE_BYTES
-from peer.core.liveness import SHORTEST_INTERVAL_S
-from peer.core.state import State, Tensors
 from peer.errors import ConfigError
-from peer.lm.agreement import relative_distance
-from peer.monitoring.events import EventRecord
-from peer.optim.outer import local_update_norm
-from peer.run import OuterConfig
+from peer.events import EventRecord
+from peer.lm.export.agreement import relative_distance
+from peer.net.records.liveness import SHORTEST_INTERVAL_S
+from peer.replica.outer_step import local_update_norm
+from peer.replica.state import State, Tensors
+from peer.run.definition import OuterConfig
 from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change, Link, Links
 from tests.support.virtual_swarm import (

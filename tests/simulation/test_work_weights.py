@@ -15,11 +15,11 @@ from hypothesis import strategies as st
 from peer.averaging.codec import CODECS
 from peer.averaging.exchange import Exchange
 from peer.averaging.partners import MAX_PREFERENCE, PeerScores, choose_partner
-from peer.core.member import Member
-from peer.core.token_count import partner_pull
-from peer.monitoring.events import EventRecord
-from peer.run import ExchangeConfig, OuterConfig
-from peer.simulation.memory_network import Connection
+from peer.events import EventRecord
+from peer.net.memory_network import Connection
+from peer.net.records.member import Member
+from peer.net.records.token_count import partner_pull
+from peer.run.definition import ExchangeConfig, OuterConfig
 from peer.simulation.network_model import Link, Links
 from tests.support.tensors import Pair, normal
 from tests.support.virtual_swarm import (

@@ -11,8 +11,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.core.state import State, state_of
 from peer.lm.manifest import Manifest
+from peer.replica.state import State, state_of
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.quantization import GROUP_ELEMENTS, dequantize, quantize, quantized_bytes
 from peer.statesync.state_file import Source, StateFile

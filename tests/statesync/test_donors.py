@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from peer.core.member import Claims, Member
+from peer.net.records.member import Claims, Member
 from peer.statesync.donors import rank_donors
 
 ANNA = Member("run", "anna", ("10.0.0.1:4000",), 5, 0, 1_000_060.0)

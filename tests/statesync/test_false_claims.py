@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from peer.core.member import Member
-from peer.core.validation import Validation
 from peer.errors import ConfigError
-from peer.simulation.memory_network import MemoryHub
+from peer.net.memory_network import MemoryHub
+from peer.net.records.member import Member
+from peer.net.records.validation import Validation
+from peer.net.wire.peer_pb2 import Message
+from peer.node.node import MAX_SHARD_CHANGES
 from peer.statesync.sync import BUSY_S
-from peer.swarm.node import MAX_SHARD_CHANGES
-from peer.wire.peer_pb2 import Message
 from tests.statesync.test_sync import change_a_shape
 from tests.support.fake_donor import RUN, FakeDonor, initial_weights, refuse_calls, start_donors
 from tests.support.joiner import Joiner

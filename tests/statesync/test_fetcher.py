@@ -15,20 +15,20 @@ from pathlib import Path
 import pytest
 import torch
 
-from peer.core.access import AccessList
-from peer.core.amendment import Amendment, Rollback
-from peer.core.fingerprint import SIZE
-from peer.core.state import hash_frozen
-from peer.core.validation import Validation
 from peer.errors import ConfigError
 from peer.net.base import Stream
-from peer.run import Run
-from peer.simulation.memory_network import MemoryHub
+from peer.net.memory_network import MemoryHub
+from peer.net.records.fingerprint import SIZE
+from peer.net.records.validation import Validation
+from peer.net.wire.peer_pb2 import Message, WitnessRequest, WitnessResponse
+from peer.replica.state import hash_frozen
+from peer.run.access import AccessList
+from peer.run.amendment import Amendment, Rollback
+from peer.run.definition import Run
 from peer.statesync.download import OVERDUE_S
 from peer.statesync.fetcher import MAX_GAP_LAGS
 from peer.statesync.server import MAX_READERS
 from peer.system import runtime
-from peer.wire.peer_pb2 import Message, WitnessRequest, WitnessResponse
 from tests.support.fake_donor import (
     LAG,
     RUN,

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.core.fingerprint import SIZE, Fingerprint
-from peer.core.summary import RoundLimits, StateSummary
-from peer.core.validation import Validation
 from peer.membership.quorum import Presence, Quorum, Voter
+from peer.net.records.fingerprint import SIZE, Fingerprint
+from peer.net.records.summary import RoundLimits, StateSummary
+from peer.net.records.validation import Validation
 from peer.statesync.recovery import RecoveryPolicy
 from peer.statesync.replacement import Losses, SwarmView, decide_replacement, find_groups
 

@@ -9,11 +9,11 @@ import pytest
 import torch
 
 import peer
-from peer.core.fingerprint import SIZE
-from peer.core.state import State
-from peer.core.summary import StateSummary
-from peer.core.validation import Validation
+from peer.net.records.fingerprint import SIZE
+from peer.net.records.summary import StateSummary
+from peer.net.records.validation import Validation
 from peer.replica.replica import Replica
+from peer.replica.state import State
 from peer.replica.validator import Validator
 from peer.statesync.replacement import Group
 from peer.statesync.replacer import StateReplacer

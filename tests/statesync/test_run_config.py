@@ -10,18 +10,18 @@ from pathlib import Path
 
 import pytest
 
-from peer.core.member import Member
-from peer.core.tickets import make_ticket
 from peer.errors import ConfigError, Unreachable
-from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.lm.models import tokenizer
 from peer.net.base import IncomingStream, Serve
+from peer.net.identity import Identity
 from peer.net.join_link import JoinLink
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.net.records.member import Member
+from peer.net.tickets import make_ticket
+from peer.net.wire.peer_pb2 import Fragment, Message
 from peer.statesync.run_config import MAX_READERS, RunConfigServer, fetch_run_config, parse_run_config
 from peer.system import runtime, toml
-from peer.wire.peer_pb2 import Fragment, Message
 from tests.support.fake_donor import refuse_calls, start_client
 
 pytestmark = pytest.mark.virtual

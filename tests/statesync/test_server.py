@@ -12,17 +12,17 @@ from typing import Any
 import pytest
 import torch
 
-from peer.core.member import Member
-from peer.core.state import State, Tensors
-from peer.core.version import PROTOCOL
 from peer.net.base import Stream
-from peer.simulation.memory_network import MemoryHub
+from peer.net.memory_network import MemoryHub
+from peer.net.records.member import Member
+from peer.net.version import PROTOCOL
+from peer.net.wire.peer_pb2 import BlockRequest, Message, StateRequest
+from peer.replica.state import State, Tensors
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import MAX_TRIES, Download, Progress
 from peer.statesync.server import MAX_READERS, SNAPSHOT_BYTES_PER_S, StateServer
 from peer.statesync.state_file import StateFile
 from peer.statesync.transfer import SLOW_TIMEOUT_S
-from peer.wire.peer_pb2 import BlockRequest, Message, StateRequest
 from tests.support.fake_donor import RUN, FakeDonor, start_client, start_donors
 from tests.support.small_disk import limit_file_size
 

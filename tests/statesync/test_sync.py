@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from peer.simulation.memory_network import MemoryHub
+from peer.net.memory_network import MemoryHub
+from peer.net.wire.peer_pb2 import Message
 from peer.statesync.server import MAX_READERS
-from peer.wire.peer_pb2 import Message
 from tests.support.fake_donor import (
     LAG,
     RUN,

@@ -14,16 +14,16 @@ from torch import Tensor, nn
 
 import peer
 from peer.auxiliary import mix
-from peer.core.access import AccessList
-from peer.core.amendment import Amendment
-from peer.identity import Identity
-from peer.membership.amendment_store import AmendmentStore
-from peer.membership.organizer import sign_and_save
-from peer.monitoring.events import EventRecord
-from peer.simulation.memory_network import Connection, MemoryHub, MemoryNetwork
+from peer.events import EventRecord
+from peer.net.identity import Identity
+from peer.net.memory_network import Connection, MemoryHub, MemoryNetwork
+from peer.run.access import AccessList
+from peer.run.amendment import Amendment
+from peer.run.amendment_store import AmendmentStore
+from peer.run.organizer import sign_and_save
 from peer.simulation.virtual_runtime import VirtualProcess
-from peer.storage.home import Home
 from peer.system import runtime
+from peer.system.home import Home
 
 SHAPE = (256, 128)
 """The smallest matrix that has 16 slices."""

@@ -12,15 +12,15 @@ import torch
 
 from peer.averaging.averager import Averager
 from peer.averaging.pacing import BandwidthBudget
-from peer.core.member import Claims
-from peer.core.state import Tensors
-from peer.core.summary import StateSummary
+from peer.events import EventRecord
 from peer.membership.member_list import MemberList
-from peer.monitoring import event_log
-from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import EventRecord
 from peer.net.base import IncomingStream
-from peer.run import Run
+from peer.net.records.member import Claims
+from peer.net.records.summary import StateSummary
+from peer.replica.state import Tensors
+from peer.run.definition import Run
+from peer.system import event_log
+from peer.system.event_log import EventLog
 from tests.support.faulty_stream import FaultyNetwork
 from tests.support.manual_replica import ManualReplica
 

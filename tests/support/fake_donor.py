@@ -16,18 +16,18 @@ from typing import Any
 import torch
 from torch.nn.utils import parameters_to_vector
 
-from peer.core.liveness import LIFE_S, LONGEST_INTERVAL_S
-from peer.core.member import Claims, Member
-from peer.core.state import State, Tensors
 from peer.lm.models import causal_lm
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream
-from peer.run import Run
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.net.records.liveness import LIFE_S, LONGEST_INTERVAL_S
+from peer.net.records.member import Claims, Member
+from peer.net.wire.peer_pb2 import Message
+from peer.replica.state import State, Tensors
+from peer.run.definition import Run
 from peer.statesync import blocks
 from peer.statesync.server import StateServer
 from peer.system import runtime
-from peer.wire.peer_pb2 import Message
 from tests.support.forwarding_stream import ForwardingStream
 from tests.support.manual_replica import ManualReplica
 from tests.support.memory_swarm import tiny_run

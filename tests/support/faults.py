@@ -15,9 +15,9 @@ from peer.averaging.averager import IDLE_TIMEOUT_S
 from peer.averaging.exchange import Exchange
 from peer.averaging.pacing import BandwidthBudget
 from peer.averaging.protocol import MESSAGE_EVENTS, TABLE, Event, ExchangeProtocol, ExchangeState
-from peer.simulation.memory_network import MemoryHub
+from peer.net.memory_network import MemoryHub
+from peer.net.wire.peer_pb2 import Message, Outcome
 from peer.simulation.virtual_runtime import VirtualProcess
-from peer.wire.peer_pb2 import Message, Outcome
 from tests.support.exchange_peer import ExchangePeer, disable_clipping
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream
 

@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable
 from itertools import count
 
 from peer.errors import Unreachable
-from peer.identity import Identity
 from peer.net.base import Serve, Stream
 from peer.net.grpc_transport import GrpcTransport
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
-from peer.wire.peer_pb2 import Message
+from peer.net.identity import Identity
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.net.wire.peer_pb2 import Message
 from tests.support.forwarding_stream import ForwardingStream
 from tests.support.tcp_proxy import TcpProxy
 

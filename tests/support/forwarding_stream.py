@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from peer.net.base import Stream
-from peer.wire.peer_pb2 import Message
+from peer.net.wire.peer_pb2 import Message
 
 
 class ForwardingStream:

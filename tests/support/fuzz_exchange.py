@@ -9,9 +9,9 @@ import torch
 
 from peer.averaging.negotiation import check_norm
 from peer.averaging.protocol import ExchangeState
-from peer.core.state import Tensors
 from peer.errors import ProtocolError
-from peer.wire.peer_pb2 import Frame, Message
+from peer.net.wire.peer_pb2 import Frame, Message
+from peer.replica.state import Tensors
 from tests.support.fuzz_input import damage
 from tests.support.tensors import Pair, dense, normal
 

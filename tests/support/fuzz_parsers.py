@@ -21,21 +21,21 @@ from hypothesis import strategies as st
 from peer.averaging.codec import CODECS
 from peer.averaging.delta import SlicedModel
 from peer.averaging.negotiation import check_answer, check_offer
-from peer.core.access import AccessList
-from peer.core.amendment import Amendment, signed_content
-from peer.core.summary import StateSummary
-from peer.core.token_count import partner_pull
-from peer.core.version import PROTOCOL
 from peer.errors import ConfigError, ProtocolError, Unreachable, refusal_from_peer
-from peer.identity import Identity, issue_certificate, signer_of
 from peer.lm.manifest import Manifest
 from peer.lm.models import configs
-from peer.membership.amendment_store import AmendmentStore
 from peer.net.addresses import parse_address, parse_multiaddr, parse_peer, with_key
 from peer.net.dht import RECORD_DOMAIN, open_record
+from peer.net.identity import Identity, issue_certificate, signer_of
 from peer.net.join_link import PREFIX, JoinLink
+from peer.net.records.summary import StateSummary
+from peer.net.records.token_count import partner_pull
+from peer.net.version import PROTOCOL
+from peer.net.wire import peer_pb2 as wire
+from peer.run.access import AccessList
+from peer.run.amendment import Amendment, signed_content
+from peer.run.amendment_store import AmendmentStore
 from peer.statesync import run_config
-from peer.wire import peer_pb2 as wire
 from tests.support.fuzz_exchange import corrupt_exchange
 from tests.support.fuzz_input import SEEDS, damaged, worded
 from tests.support.fuzz_statesync import ANSWERS, REQUESTS, ask_donor, download

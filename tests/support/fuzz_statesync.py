@@ -11,20 +11,20 @@ from pathlib import Path
 import torch
 from hypothesis import strategies as st
 
-from peer.core.member import Member
-from peer.core.state import State
-from peer.core.summary import StateSummary
-from peer.core.version import PROTOCOL
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Serve
-from peer.run import Run
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.net.records.member import Member
+from peer.net.records.summary import StateSummary
+from peer.net.version import PROTOCOL
+from peer.net.wire.peer_pb2 import BlockHeader, BlockRequest, Fragment, Message, StateHeader, StateRequest, TensorEntry
+from peer.replica.state import State
+from peer.run.definition import Run
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import Download
 from peer.statesync.server import StateServer
 from peer.statesync.state_file import StateFile
 from peer.statesync.transfer import receive_answer
-from peer.wire.peer_pb2 import BlockHeader, BlockRequest, Fragment, Message, StateHeader, StateRequest, TensorEntry
 from tests.support.fuzz_input import worded
 from tests.support.manual_replica import ManualReplica
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from peer.identity import Identity
 from peer.net.base import Serve, Stream
 from peer.net.grpc_transport import GrpcTransport
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.net.identity import Identity
+from peer.net.memory_network import MemoryHub, MemoryNetwork
 
 
 class GrpcNetwork(MemoryNetwork):

@@ -6,10 +6,10 @@ import os
 import shlex
 
 from peer.cli import join
-from peer.daemon.config import Config, options_to_remember
-from peer.daemon.startup import open_run
+from peer.lm.daemon.config import Config, options_to_remember
+from peer.lm.daemon.startup import open_run
 from peer.lm.manifest import Manifest
-from peer.storage.home import Home
+from peer.system.home import Home
 
 
 def start(name: str, arguments: str = "", error: Exception | None = None) -> tuple[Config, Manifest]:

@@ -7,19 +7,19 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 
+from peer.events import EventRecord
 from peer.membership.member_list import MemberList
-from peer.monitoring import event_log
-from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import EventRecord
 from peer.net.base import Stream, cancel_tasks
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.net.wire.peer_pb2 import Message
 from peer.replica.validator import Validator
-from peer.run import Run
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.run.definition import Run
 from peer.statesync.fetcher import Candidate
 from peer.statesync.replacer import StateReplacer
 from peer.statesync.sync import StateSync
-from peer.storage.home import Home
-from peer.wire.peer_pb2 import Message
+from peer.system import event_log
+from peer.system.event_log import EventLog
+from peer.system.home import Home
 from tests.support.fake_donor import RUN, initial_weights, refuse_calls, weights_of
 from tests.support.forwarding_stream import ForwardingStream
 from tests.support.manual_replica import ManualReplica

@@ -13,18 +13,18 @@ from torch import nn
 
 from peer import Optimizer, Swarm
 from peer.averaging.delta import Delta, SlicedModel
-from peer.core.state import State, Tensors, shapes_of
+from peer.events import EventRecord
 from peer.lm.data.loader import Mixture, single_source
 from peer.lm.data.sampler import Sequences
 from peer.lm.device import Backend
-from peer.lm.gradient_accumulation import GradientAccumulator
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.lm.trainer import Trainer
-from peer.monitoring.events import EventRecord
-from peer.run import OuterConfig
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
-from peer.storage import checkpoint
+from peer.lm.training.gradient_accumulation import GradientAccumulator
+from peer.lm.training.trainer import Trainer
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.replica.checkpoints import checkpoint
+from peer.replica.state import State, Tensors, shapes_of
+from peer.run.definition import OuterConfig
 
 TINY = {"n_layer": 1, "n_embd": 16, "n_head": 2, "n_positions": 16}
 

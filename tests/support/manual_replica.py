@@ -6,9 +6,9 @@ import asyncio
 
 import torch
 
-from peer.core.state import State, Tensors
 from peer.replica.replica import Replica
-from peer.run import Run
+from peer.replica.state import State, Tensors
+from peer.run.definition import Run
 
 
 class ManualReplica(Replica):

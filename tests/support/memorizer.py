@@ -7,14 +7,14 @@ from pathlib import Path
 
 import torch
 
-from peer.core.state import State, hash_model, state_of
-from peer.core.validation import Validation
-from peer.daemon.config import Config
-from peer.daemon.setup import set_up_training
+from peer.events import TaskInfo
+from peer.lm.daemon.config import Config
+from peer.lm.daemon.setup import set_up_training
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.monitoring.events import TaskInfo
-from peer.storage.home import Home
+from peer.net.records.validation import Validation
+from peer.replica.state import State, hash_model, state_of
+from peer.system.home import Home
 
 STEPS = 400
 

@@ -17,20 +17,20 @@ from typing import Any, TypeVar
 
 import torch
 
-from peer.core.state import State
-from peer.daemon import daemon as daemon_module
-from peer.daemon.config import Config
-from peer.daemon.daemon import Daemon
+from peer.events import EventRecord, Stop
+from peer.lm.daemon import daemon as daemon_module
+from peer.lm.daemon.config import Config
+from peer.lm.daemon.daemon import Daemon
 from peer.lm.manifest import Manifest
 from peer.membership.member_list import MemberList
-from peer.monitoring.events import EventRecord, Stop
-from peer.run import ExchangeConfig
-from peer.simulation.memory_network import Connection, MemoryHub, MemoryNetwork
+from peer.net.memory_network import Connection, MemoryHub, MemoryNetwork
+from peer.node.components import Components
+from peer.replica.checkpoints import checkpoint
+from peer.replica.state import State
+from peer.run.definition import ExchangeConfig
 from peer.simulation.virtual_runtime import VirtualProcess
-from peer.storage import checkpoint
-from peer.storage.home import Home
-from peer.swarm.components import Components
 from peer.system import runtime
+from peer.system.home import Home
 from tests.support.messages import collect_messages
 
 # Training threads keep the priority of concurrent tests; otherwise they take minutes on a busy machine.

@@ -13,11 +13,11 @@ import numpy as np
 import torch
 from torch import nn
 
-import peer.lm.multi_gpu
+import peer.lm.training.multi_gpu
 from peer.lm.device import Backend
-from peer.lm.gradient_accumulation import GradientAccumulator
 from peer.lm.models import causal_lm
-from peer.lm.multi_gpu import LEADER, DataParallelGradients, WorkerGroup, WorkerTask, run_worker
+from peer.lm.training.gradient_accumulation import GradientAccumulator
+from peer.lm.training.multi_gpu import LEADER, DataParallelGradients, WorkerGroup, WorkerTask, run_worker
 
 CPU = Backend(torch.device("cpu"))
 LENGTH, BATCH = 16, 7
@@ -97,8 +97,8 @@ def lead(workers: WorkerGroup) -> None:
 
 def main() -> None:
     torch.set_num_threads(1)
-    peer.lm.multi_gpu.START_TIMEOUT = timedelta(seconds=PAUSE_S - 5)
-    peer.lm.multi_gpu.WORKER_TIMEOUT = timedelta(seconds=PAUSE_S - 5 if sys.argv[1:] == ["hang"] else 200)
+    peer.lm.training.multi_gpu.START_TIMEOUT = timedelta(seconds=PAUSE_S - 5)
+    peer.lm.training.multi_gpu.WORKER_TIMEOUT = timedelta(seconds=PAUSE_S - 5 if sys.argv[1:] == ["hang"] else 200)
     workers = WorkerGroup(os.environ)
     if sys.argv[1:] == ["hang"] and workers.rank != LEADER:
         signal.pause()

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import psutil
 
+from peer.events import EventRecord
 from peer.lm.manifest import Manifest
-from peer.monitoring import event_log
-from peer.monitoring.events import EventRecord
+from peer.system import event_log
 from tests.support import fork_server
 from tests.support.fork_server import PEER as PEER
 from tests.support.fork_server import Process

@@ -8,10 +8,10 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
-from peer.monitoring import events
-from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Event, EventRecord
-from peer.storage.home import Home
+from peer import events
+from peer.events import Event, EventRecord
+from peer.system.event_log import EventLog
+from peer.system.home import Home
 
 PID = os.getpid()
 START = events.Start(

@@ -12,11 +12,11 @@ import torch
 from torch import Tensor, nn
 
 import peer
-from peer.monitoring.events import EventRecord
-from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.events import EventRecord
+from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.simulation.virtual_runtime import VirtualProcess
-from peer.storage.home import Home
 from peer.system import runtime
+from peer.system.home import Home
 from tests.support.small_cnn import batch_loss, small_cnn
 
 STEP_S = 1.0

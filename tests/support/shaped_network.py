@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 from peer.net.base import Stream
 from peer.net.limits import RateLimits
-from peer.simulation.memory_network import MemoryHub
+from peer.net.memory_network import MemoryHub
+from peer.net.wire.peer_pb2 import Message
 from peer.system import runtime
-from peer.wire.peer_pb2 import Message
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream
 
 INITIAL_WINDOW_BYTES = 14_600

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from peer.storage import checkpoint_list
+from peer.replica.checkpoints import checkpoint_list
 from tests.support import fork_server
 from tests.support.fork_server import PEER, Process
 from tests.support.process_swarm import STEP_S

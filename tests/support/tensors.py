@@ -9,9 +9,9 @@ from torch import Tensor
 
 from peer.averaging.delta import Delta, SlicedModel
 from peer.averaging.protocol import MAX_FRAME_BYTES, ExchangeProtocol, ExchangeState
-from peer.core.state import Tensors, shapes_of
 from peer.errors import Refusal
-from peer.wire.peer_pb2 import Message
+from peer.net.wire.peer_pb2 import Message
+from peer.replica.state import Tensors, shapes_of
 
 Tamper = Callable[[Message], list[Message]]
 """Maps a sent message to the messages that are delivered."""

@@ -10,14 +10,14 @@ from typing import Any, Literal
 import numpy as np
 import torch
 
-from peer.core.state import Tensors, state_of
 from peer.lm.data.loader import single_source
 from peer.lm.data.sampler import Cursor, Sequences
 from peer.lm.data.token_files import Corpus
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.optim.schedule import lr_factor
-from peer.run import OuterConfig
+from peer.replica.state import Tensors, state_of
+from peer.run.definition import OuterConfig
+from peer.run.schedule import lr_factor
 from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change, Links
 from peer.simulation.virtual_peers import MIN_SHARDS, World

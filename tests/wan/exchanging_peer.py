@@ -11,13 +11,13 @@ from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
-from peer.core.member import Claims, Member
-from peer.core.summary import StateSummary
-from peer.identity import Identity
 from peer.net.addresses import with_key
 from peer.net.base import Serve, Stream
 from peer.net.grpc_transport import GrpcTransport
-from peer.simulation.memory_network import MemoryHub
+from peer.net.identity import Identity
+from peer.net.memory_network import MemoryHub
+from peer.net.records.member import Claims, Member
+from peer.net.records.summary import StateSummary
 from tests.support.exchange_peer import RUN, ExchangePeer, training
 from tests.support.faulty_stream import FaultyNetwork
 

@@ -15,8 +15,8 @@ import pytest
 
 from benchmarks import upload
 from benchmarks.harness import BOOTSTRAP, EmulatedPeer, EmulatedSwarm
+from peer.events import EventRecord
 from peer.lm.manifest import Manifest
-from peer.monitoring.events import EventRecord
 from tests.wan.lines import Line
 
 pytestmark = [pytest.mark.usefixtures("emulation"), pytest.mark.realtime]

@@ -11,7 +11,7 @@ from statistics import median
 
 import pytest
 
-from peer.monitoring import event_log
+from peer.system import event_log
 from tests.wan import Line, Lines, Wan
 from tests.wan.exchanging_peer import identity_of
 from tests.wan.test_daemons import DRAIN, FLOOD

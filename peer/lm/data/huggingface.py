@@ -28,7 +28,7 @@ from peer.lm.data.source import File, Format, HubDataset, content_by_name
 from peer.lm.models.hub import REQUEST_TIMEOUT_S, network_errors, reason
 from peer.system.files import disk_error_advice
 from peer.system.progress import activity
-from peer.units import size
+from peer.system.units import size
 
 DOWNLOAD_BYTES = 1 << 30
 """Size up to which a dataset is downloaded. It may have fewer independent parts than a run has shards, so that a peer

@@ -26,7 +26,7 @@ from peer.lm.data.source import File, Format, Source, find_files, local_file
 from peer.lm.data.streaming import HELD_OUT, IDLE_TIMEOUT_S, MAX_PARTS, Documents, Prefetcher
 from peer.lm.models.chat import PADDING, START, UNLABELED, Conversation, has_conversations, pack, pack_array
 from peer.lm.models.tokenizer import Tokenizer
-from peer.units import counted, quantity
+from peer.system.units import counted, quantity
 
 logger = logging.getLogger(__name__)
 

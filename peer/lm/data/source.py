@@ -20,7 +20,7 @@ from typing import IO
 
 from peer.errors import ConfigError
 from peer.lm.models.hub import HUB
-from peer.units import size
+from peer.system.units import size
 
 logger = logging.getLogger(__name__)
 

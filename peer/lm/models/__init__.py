@@ -1,1 +1,4 @@
-"""Model presets and utilities for loading Hugging Face models and tokenizers."""
+"""Models and tokenizers, from a preset, a folder or the Hugging Face Hub.
+
+Start with `causal_lm`. `lora` adds adapters to a frozen model, and `chat` formats conversations.
+"""

@@ -26,11 +26,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from peer.core.state import hash_model, is_out_of_memory, state_of
 from peer.errors import ConfigError
 from peer.lm.device import memory_error
 from peer.lm.models import hub, quantization
 from peer.lm.models.configs import INIT_KEY
+from peer.replica.state import hash_model, is_out_of_memory, state_of
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig

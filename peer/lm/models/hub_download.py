@@ -39,7 +39,7 @@ from peer.errors import ConfigError, PeerError, Unreachable
 from peer.lm.models.hub import network_errors, reason
 from peer.system import files
 from peer.system.progress import activity
-from peer.units import duration, rate, size
+from peer.system.units import duration, rate, size
 
 IDLE_TIMEOUT_S = 20.0
 RETRY_S = 1.0

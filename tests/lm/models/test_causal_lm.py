@@ -10,10 +10,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from peer.core.state import hash_tensors
 from peer.errors import ConfigError
 from peer.lm.models import causal_lm, configs
 from peer.lm.models.causal_lm import PortableRandomInit
+from peer.replica.state import hash_tensors
 from tests.support.architectures import LLAMA
 
 TINY: dict[str, Any] = {

@@ -22,13 +22,13 @@ from peer.lm.data import loader
 from peer.lm.data.loader import SourceLoader, estimate_tokens
 from peer.lm.data.sampler import Cursor, heldout_batches
 from peer.lm.device import Backend
-from peer.lm.gradient_accumulation import GradientAccumulator
+from peer.lm.export.model_folder import write_hf_folder
 from peer.lm.manifest import Manifest
-from peer.lm.model_folder import write_hf_folder
 from peer.lm.models import causal_lm, hub
 from peer.lm.models.chat import START, UNLABELED, pack, token_ids
 from peer.lm.models.loss import PLAIN_DECODERS
 from peer.lm.models.tokenizer import Tokenizer, load_tokenizer
+from peer.lm.training.gradient_accumulation import GradientAccumulator
 from tests.support.chat_templates import CONFIG, FAMILIES, THINK, chat_run, template, turns
 
 CPU, LENGTH = Backend(torch.device("cpu")), 128

@@ -13,9 +13,9 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 from transformers import AutoModelForCausalLM
 
-from peer.core.state import hash_frozen, state_of
 from peer.errors import ConfigError
 from peer.lm.models import causal_lm, configs
+from peer.replica.state import hash_frozen, state_of
 from tests.support.architectures import LLAMA
 
 KINDS: dict[str, dict[str, Any]] = {

@@ -12,12 +12,12 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from peer.errors import ConfigError
+from peer.lm.export.model_folder import write_hf_folder
 from peer.lm.manifest import Manifest
-from peer.lm.model_folder import write_hf_folder
 from peer.lm.models import causal_lm, configs
 from peer.lm.models.generation import generate_text
 from peer.lm.models.tokenizer import load_tokenizer
-from peer.optim.inner import InnerConfig
+from peer.lm.optim.config import InnerConfig
 
 BYTES = load_tokenizer("bytes")
 SMALL = configs.resolve_config("gpt-10m") | {

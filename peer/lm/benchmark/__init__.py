@@ -1,0 +1,4 @@
+"""`peer benchmark`, which checks that a device trains correctly, and how fast.
+
+Start with `runner`.
+"""

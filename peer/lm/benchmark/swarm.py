@@ -1,0 +1,88 @@
+"""Trains a small model with two processes over the real network stack, and compares its loss with that of CPUs."""
+
+from __future__ import annotations
+
+import logging
+import multiprocessing
+import time
+from collections.abc import Sequence
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+
+from peer.lm.benchmark.results import Result
+from peer.lm.benchmark.training import TIMEOUT_S, build_trainer, demo_run, join
+from peer.lm.daemon.local_swarm import heldout_tokens
+from peer.lm.device import Backend
+from peer.lm.training.evaluation import measure_losses
+from peer.monitoring.status import read_status
+from peer.net.addresses import LOOPBACK
+from peer.system.home import Home
+
+STEP_S = 0.3
+"""Steps are padded to this duration, so that any device exchanges about as often per step as the CPUs did."""
+
+LOSS_BAND = (1.70, 1.78)
+"""The final validation loss in nats per byte. See "The benchmark" in docs/results.md for the measurements."""
+
+POLL_S = 0.2
+
+
+class _Ending(NamedTuple):
+    loss: float
+    is_one_model: bool
+    exchanges: int
+    device: str
+
+
+def check_swarm(backends: Sequence[Backend], folder: Path) -> Result:
+    """Train with one peer on each of two backends. The second joins after one round, and downloads the state."""
+    processes = len(backends)
+    with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn")) as pool:
+        homes = [folder / f"peer-{number}" for number in range(processes)]
+        endings = list(pool.map(_train, backends, homes, [None, homes[0]]))
+    low, high = LOSS_BAND
+    problems = {
+        "the loss is outside the band": not all(low <= each.loss <= high for each in endings),
+        "the peers did not end on one model": not all(each.is_one_model and each.exchanges for each in endings),
+        "a peer trained on another device": [each.device for each in endings] != [b.device.type for b in backends],
+    }
+    losses = " and ".join(f"{each.loss:.3f}" for each in endings)
+    detail = f"validation loss {losses} (band {low} to {high}) after {endings[0].exchanges} exchanges"
+    found = [problem for problem, is_present in problems.items() if is_present]
+    return Result("fail" if found else "pass", "; ".join([*found, detail]))
+
+
+def _train(backend: Backend, folder: Path, first: Path | None) -> _Ending:
+    logging.getLogger("peer").setLevel(logging.ERROR)
+    torch.set_num_threads(1)
+    run = demo_run()
+    with closing(build_trainer(run, backend, folder)) as trainer:
+        bootstrap = _wait_for_first_round(Home(first)) if first else ()
+        with join(run, trainer, folder, bootstrap=bootstrap, listen=LOOPBACK, lan=False, port_mapping=False) as peer:
+            while not peer.optimizer.finished:
+                due_s = time.monotonic() + STEP_S
+                peer.step()
+                time.sleep(max(0.0, due_s - time.monotonic()))
+            is_one_model = peer.optimizer.finish()
+    weights = {name: each.detach().cpu() for name, each in peer.replica.state.weights.items()}
+    loss = measure_losses(run, heldout_tokens(run), [weights]).peers[0]
+    assert loss is not None
+    return _Ending(loss, is_one_model, read_status(Home(folder)).exchanges, peer.replica.device.type)
+
+
+def _wait_for_first_round(home: Home) -> tuple[str, ...]:
+    """Return the address of the peer in `home` once it has completed a round.
+
+    Raises:
+        TimeoutError: If it does not.
+    """
+    end_s = time.monotonic() + TIMEOUT_S
+    while not (home.events.exists() and (status := read_status(home)).round):
+        if time.monotonic() > end_s:
+            raise TimeoutError("the first peer did not complete a round")
+        time.sleep(POLL_S)
+    return tuple(status.bootstraps[:1])

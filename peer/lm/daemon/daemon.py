@@ -1,0 +1,211 @@
+"""The `peer join` daemon, which trains a language model through the library's public API."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable, Mapping
+from contextlib import closing, nullcontext
+from copy import copy
+from typing import Any
+
+from peer import Optimizer, Swarm
+from peer.errors import Unreachable
+from peer.events import EventRecord, Stop
+from peer.lm.daemon.config import Config
+from peer.lm.daemon.demo import fall_back_to_demo
+from peer.lm.daemon.plan import ProgressReporter, report_plan
+from peer.lm.daemon.setup import set_up_training
+from peer.lm.daemon.startup import open_run
+from peer.lm.daemon.trackers import event_listener
+from peer.lm.data import huggingface, token_files
+from peer.lm.manifest import Manifest
+from peer.lm.models import hub_download
+from peer.lm.training.multi_gpu import WorkerGroup, is_worker, launch_workers, run_worker
+from peer.lm.training.trainer import Trainer
+from peer.monitoring.status import Status, update
+from peer.node.download_limits import DownloadLimits
+from peer.replica.checkpoints import checkpoint_list
+from peer.system.cpu import lower_priority
+from peer.system.files import raise_file_limit
+from peer.system.home import Home
+from peer.system.progress import activity
+from peer.system.runtime import run_in_thread
+from peer.system.signals import on_shutdown_signal
+from peer.system.subprocesses import running_peer
+
+STEP_GRACE_S = 1.0
+"""Time, in seconds, to wait for the training thread at shutdown.
+
+A step may take minutes, so after this timeout the peer saves its state and exits without finishing the step.
+"""
+
+logger = logging.getLogger(__name__)
+
+
+class Daemon:
+    """A peer in a language model training run.
+
+    Args:
+        config: The peer's settings.
+        run: The run's manifest.
+        home: The peer's data directory.
+        workers: The group of worker processes, if the peer trains on multiple GPUs.
+        on_event: Callback that receives each record of the event log, as for `Swarm`.
+        **options: Additional arguments passed to `Swarm`.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        run: Manifest,
+        home: Home,
+        workers: WorkerGroup | None = None,
+        *,
+        on_event: Callable[[EventRecord], None] | None = None,
+        **options: Any,
+    ) -> None:
+        self._config, self._run, self._home, self._workers = config, run, home, workers
+        self._on_event = on_event
+        self._status = Status()
+        self.swarm = Swarm(run, home, organize=False, config=config, on_event=self._record_event, **options)
+        self.trainer: Trainer | None = None
+        self._is_stopping = self._is_interrupted = False
+
+    def stop(self) -> None:
+        """Abort the current step and request that the peer leave the swarm."""
+        self._is_stopping = True
+        self.swarm.stop()
+        self._abandon_step()
+
+    async def run(self) -> Stop:
+        """Participate in training until the run ends or `stop` is called.
+
+        Returns:
+            The event that describes why the peer stopped.
+
+        Raises:
+            PeerError: If the peer cannot start or fails during training.
+        """
+        async with self.swarm as swarm:
+            if not self._is_stopping:
+                swarm.register_pause_hook(self._abandon_step)
+                training = run_in_thread("training", self._train)
+                training.add_done_callback(lambda _: swarm.stop())
+                try:
+                    await swarm.wait_stopping()
+                finally:
+                    self.stop()
+                    await asyncio.wait({training}, timeout=STEP_GRACE_S)
+                    # Ignore the result of an abandoned step, which may fail when the remaining deltas modify the
+                    # weights.
+                    training.cancel()
+                if not training.cancelled():
+                    training.result()
+            if self._workers is not None and self._workers.faults:  # A worker process can also fail between steps.
+                raise Unreachable(self._workers.faults[0])
+        if swarm.is_one_model:
+            self._explain_end_of_run()
+        assert swarm.end is not None
+        return swarm.end
+
+    def _record_event(self, record: EventRecord) -> None:
+        self._status = update(copy(self._status), record)  # The training thread may be reading the previous status.
+        if self._on_event is not None:
+            self._on_event(record)
+
+    def _abandon_step(self) -> None:
+        if self.trainer is not None:
+            self.trainer.gradients.abandon()
+        self._is_interrupted = True
+
+    def _train(self) -> None:
+        info = self.swarm.info
+        self.trainer, eval_fn, private_fn = set_up_training(self._config, self._run, self._home, info, self._workers)
+        with closing(self.trainer) as trainer:
+            if trainer.device.type == "cpu":
+                lower_priority()
+            report_plan(self._config, self._run, trainer, info)
+            optimizer = Optimizer(
+                self.swarm,
+                trainer.model,
+                trainer.inner,
+                eval_fn=eval_fn,
+                private_eval_fn=private_fn,
+                offload=trainer.offload,
+                share_frozen=not self._run.lora,
+            )
+            if optimizer.finished:
+                return
+            optimizer.register_state("data", trainer)
+            reporter = ProgressReporter(self._config, self._run, self.swarm, optimizer)
+            with activity(reporter.describe_progress):
+                while not (optimizer.finished or self._is_stopping):
+                    if self._is_interrupted:
+                        self._is_interrupted = False
+                        trainer.gradients.begin()
+                        optimizer.poll()
+                    else:
+                        trainer.step(optimizer)
+                        reporter.update(self._status)
+
+    def _explain_end_of_run(self) -> None:
+        home = self._home.option
+        if checkpoint_list.newest(self._home.path) is None:
+            link = "LINK" if self._run.organizer else self._config.link or self.swarm.link  # may be personal
+            logger.info(f"this run has finished. Download its model with: peer export FOLDER {link}{home}")
+        else:
+            logger.info(
+                f"this run has finished. Save its model with: peer export FOLDER{home}\n"
+                f"To serve it to other peers, or to follow an extension of the run: peer join --serve{home}"
+            )
+
+
+# ---------------------------------------------------------------- entry point
+
+
+def main(config: Config, on_event: Callable[[EventRecord], None], options: Mapping[str, Any] | None = None) -> Stop:
+    """Run one peer until it stops. User-facing messages are sent to the "peer" logger.
+
+    Args:
+        config: The daemon's settings.
+        on_event: Callback that receives each record written to the event log.
+        options: Command line options to save in the home directory.
+
+    Raises:
+        PeerError: If the peer cannot start or fails while running.
+    """
+    Home(config.home).create()
+    raise_file_limit()
+    if is_worker(os.environ):
+        run_worker(WorkerGroup(os.environ), config.device)
+    limits = DownloadLimits(config, Home(config.home))
+    with huggingface.client.metered(config.rate_limits.throttle_download), hub_download.limited(limits):
+        chosen = fall_back_to_demo(config, options or {})
+        return _run_daemon(chosen, on_event, options if chosen is config else None)
+
+
+def _run_daemon(config: Config, on_event: Callable[[EventRecord], None], options: Mapping[str, Any] | None) -> Stop:
+    home = Home(config.home)
+    seen: set[str] = set()
+
+    def forward(record: EventRecord) -> None:
+        seen.add(record["event"])
+        on_event(record)
+
+    with open_run(config, home, options or {}, lambda: "start" in seen) as run:
+        token_files.sweep(home.cache)
+        with event_listener(config, run, forward) as on_record, launch_workers(config.device, home.path) as workers:
+            daemon = Daemon(config, run, home, workers, on_event=on_record)
+            with running_peer("web", "--home", str(home.path)) if config.web else nullcontext():
+                return asyncio.run(_run_until_signal(daemon))
+
+
+async def _run_until_signal(daemon: Daemon) -> Stop:
+    def leave() -> None:
+        logger.info("leaving the swarm and saving completed steps and downloads. Interrupt again to force an exit")
+        daemon.stop()
+
+    with on_shutdown_signal(leave):
+        return await daemon.run()

@@ -1,0 +1,172 @@
+"""Reports the plan, progress and estimated duration of a run."""
+
+from __future__ import annotations
+
+import logging
+import shlex
+
+from peer import Optimizer, Swarm
+from peer.events import TaskInfo
+from peer.lm.daemon.config import Config
+from peer.lm.daemon.run_data import DEFAULT_EPOCHS
+from peer.lm.data import source
+from peer.lm.manifest import Manifest
+from peer.lm.training.trainer import Trainer
+from peer.monitoring.status import Status
+from peer.replica.checkpoints.retention import default_budget
+from peer.run.amendment import Amendment
+from peer.run.forecast import Forecast
+from peer.system import memory
+from peer.system.home import Home
+from peer.system.units import counted, duration, quantity, rate, size
+
+SETTLED_STEPS, SLOW_STEP_S = 10, 3.0
+"""Thresholds that determine when the training speed is reported.
+
+The speed is reported after `SETTLED_STEPS` steps, or earlier if a CPU step takes more than `SLOW_STEP_S` seconds.
+"""
+
+MIN_STEPS = 16
+"""A run with fewer steps in total is reported as too short."""
+
+MIN_ROUND_STEPS = 8
+"""Minimum expected number of inner steps per round. A machine that completes fewer steps is reported as too slow."""
+
+SMALL_PRESET, SMALL_STEP_COST = "gpt-10m", 10e6 * 8192
+"""The preset to suggest on a slow machine, and its cost per step (parameter count × tokens per step)."""
+
+EXAMPLE_BITS_PER_S = 20e6
+
+FORECAST_CHANGE = 1.5
+"""Factor by which the estimated speed-up has to change for the forecast to be logged again."""
+
+logger = logging.getLogger(__name__)
+
+
+def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo) -> None:
+    """Log the run's model, data and length, and the expected memory usage, disk usage and traffic."""
+    parameters = sum(each.numel() for each in trainer.model.parameters())
+    trained = sum(each.numel() for each in trainer.model.parameters() if each.requires_grad)
+    adapters = f" ({quantity(trained)} in LoRA adapters of rank {run.lora.rank})" if run.lora else ""
+    weights_bytes, corpus = 4 * trained, info.dataset_size
+    disk_bytes = config.max_disk or run.disk_budget(weights_bytes) or default_budget(weights_bytes, 3 * weights_bytes)
+    hourly = size((config.max_upload or config.share * EXAMPLE_BITS_PER_S) * 3600 / 8)
+    link = "(--max-upload)" if config.max_upload else f"for every {rate(EXAMPLE_BITS_PER_S)} of upload bandwidth"
+    is_streamed = any(each.dataset for each in source.parse(config.data or run.data.corpus))
+    own = f"; this peer reads {', '.join(config.data)}" if config.data else ""
+    batch = f"{counted(run.data.batch, 'sequence')} of {run.data.sequence_length:,} tokens"
+    steps = -(-run.tokens // run.tokens_per_step) if run.tokens else 0
+    rows = {
+        "model": f"{run.model}, {quantity(parameters)} parameters{adapters}, {run.inner.optimizer}",
+        "data": run.data.description + (f", about {quantity(corpus // (run.peers or 1))} tokens" if corpus else own),
+        "held out": trainer.split,
+        "length": Amendment().describe_end(run.rounds, run.tokens),
+        "steps": f"{steps:,} in all, each on {batch}" if steps else f"each on {batch}",
+        "memory": f"needs about {size(info.memory_bytes)} of {size(memory.installed_bytes())} of RAM",
+        "disk": f"up to {size(disk_bytes)} of checkpoints in '{config.home}'",
+        "traffic": f"exchanges use up to {hourly} per hour each way {link}"
+        + ("; the data downloads about 3 bytes per token" if is_streamed else "")
+        + (f"; quota {size(config.quota)} per month" if config.quota else ""),
+    }
+    logger.info("plan:\n%s", "\n".join(f"  {name:<8} {text}" for name, text in rows.items()))
+    if 0 < steps < MIN_STEPS:
+        logger.warning(
+            f"this run has only {counted(steps, 'step')}, so the model will learn little; start one with more data or "
+            "more --epochs"
+        )
+
+
+class ProgressReporter:
+    """Logs the estimated duration and the forecast once the speeds are known."""
+
+    def __init__(self, config: Config, run: Manifest, swarm: Swarm, optimizer: Optimizer) -> None:
+        self._config, self._run, self._info, self._optimizer = config, run, swarm.info, optimizer
+        self._parameters, self._steps = swarm.info.parameters, 0
+        self._is_cpu = all(each.is_cpu for group in optimizer.param_groups for each in group["params"])
+        self._reported_time = self._warned_of_epochs = False
+        self._reported_speedup = 0.0
+
+    def update(self, status: Status) -> None:
+        """Log the estimated remaining time, the forecast and any warnings.
+
+        This method is called after every step, but logs each message only once, unless the forecast changes.
+
+        Args:
+            status: The peer's status according to the events that it has logged so far.
+        """
+        progress, self._steps = self._optimizer.progress, self._steps + 1
+        is_slow_cpu = progress.step_s > SLOW_STEP_S and self._is_cpu and self._steps > 1  # The first also warms up.
+        if self._optimizer.finished or not progress.step_s or (self._steps < SETTLED_STEPS and not is_slow_cpu):
+            return
+        own, others = progress.work_per_s, progress.others_per_s
+        if not self._reported_time:
+            self._reported_time = True
+            swarm = f"; with the current swarm: {self._describe_rest(own + others)}" if others else ""
+            logger.info(f"time left if training alone ({own:,.0f} tokens/s): {self._describe_rest(own)}{swarm}")
+            # The warning suggests a smaller preset, which is not an option for a pretrained model.
+            if not self._run.is_pretrained:
+                self._warn_if_slow()
+        self._report_forecast(status.forecast)
+        epochs = self._extrapolate(own + others)[1] / self._info.dataset_size if self._info.dataset_size else 0.0
+        if epochs > 2 * DEFAULT_EPOCHS and not (self._warned_of_epochs or self._run.epochs):
+            self._warned_of_epochs = True
+            advice = f"start a run with more data or with --epochs {DEFAULT_EPOCHS}"
+            if self._run.organizer and (home := Home(self._config.home)).organizer_key.exists():
+                advice += f", or end this one early: peer run amend --finish-in 5{home.option}"
+            elif self._run.organizer:
+                advice = "tell the organizer, who can end the run early"
+            logger.warning(
+                f"this run will make about {epochs:,.0f} passes over its corpus, so the model may memorize it; {advice}"
+            )
+
+    def _report_forecast(self, forecast: Forecast | None) -> None:
+        if forecast and not 1 / FORECAST_CHANGE < self._reported_speedup / forecast.speedup < FORECAST_CHANGE:
+            self._reported_speedup = forecast.speedup
+            logger.info(f"forecast: {forecast}{forecast.advice}")
+
+    def describe_progress(self) -> str:
+        """Describe the progress of the current round in one line.
+
+        Returns:
+            The description, or an empty string if the peer is only serving the final model.
+        """
+        progress = self._optimizer.progress
+        if progress.round >= progress.rounds:
+            return "" if self._config.serve else "still averaging with the other peers"
+        if not progress.step_s:
+            return f"round {progress.round + 1}: the first step is still running"
+        left_s, _ = self._extrapolate(progress.work_per_s + progress.others_per_s)
+        done = f"is {progress.fraction:.0%} done ({counted(progress.steps, 'step')})"
+        state = done if progress.steps else "is still in its first step"
+        return f"round {progress.round + 1} {state}; the run ends in {duration(left_s)}"
+
+    def _extrapolate(self, tokens_per_s: float) -> tuple[float, float]:
+        """Estimate the remaining time in seconds and the final token count for the given throughput."""
+        progress = self._optimizer.progress
+        tokens = progress.work
+        round_s = max(self._run.round_seconds or progress.round_s, self._run.tokens_per_step / progress.work_per_s)
+        left_s = (progress.rounds - progress.round - progress.fraction) * round_s
+        if progress.budget:
+            left_s = min(left_s, (progress.budget - tokens) / tokens_per_s)
+        return max(0.0, left_s), tokens + max(0.0, left_s) * tokens_per_s
+
+    def _describe_rest(self, tokens_per_s: float) -> str:
+        (left_s, tokens), corpus = self._extrapolate(tokens_per_s), self._info.dataset_size
+        epochs = f" ({tokens / corpus:,.2f} epochs)" if corpus else ""
+        return f"{duration(left_s)}, ending at {quantity(tokens)} tokens{epochs}"
+
+    def _warn_if_slow(self) -> None:
+        run, step_s = self._run, self._optimizer.progress.step_s
+        if (
+            run.model != "gpt-nano"
+            and run.round_seconds
+            and step_s > max(SLOW_STEP_S, run.round_seconds / MIN_ROUND_STEPS)
+        ):
+            small_step_s = step_s * SMALL_STEP_COST / (self._parameters * run.tokens_per_step)
+            preset = SMALL_PRESET if small_step_s < min(step_s / 2, run.round_seconds / MIN_ROUND_STEPS) else "gpt-nano"
+            options = [word for each in self._config.data for word in ("--data", each)]
+            command = shlex.join(["peer", "join", "--model", preset, *options, "--home", f"{self._config.home}-small"])
+            logger.warning(
+                f"this machine is too slow for {run.model} ({counted(max(1, int(run.round_seconds / step_s)), 'step')} "
+                f"per round, compared with hundreds on a GPU); try a smaller model: {command}"
+            )

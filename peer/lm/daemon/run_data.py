@@ -1,0 +1,233 @@
+"""Resolves a run's corpus to files on this machine.
+
+A manifest identifies local files by name, size and fingerprint (a *pinned* source), never by path. A peer looks for
+these files only in the paths specified by the user.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import math
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from peer.errors import ConfigError
+from peer.lm.daemon.config import Config, SavedSettings
+from peer.lm.data import source
+from peer.lm.data.batch_size import fit_batch
+from peer.lm.data.loader import SourceLoader, estimate_tokens, pin_commit
+from peer.lm.data.source import Pin, Source, find_files, unreadable
+from peer.lm.manifest import LENGTH_KEYS, Manifest
+from peer.system import toml
+from peer.system.home import Home
+from peer.system.progress import activity
+
+DEFAULT_EPOCHS = 4
+"""Default limit on the number of passes over a custom corpus.
+
+For up to four epochs, repeated data is almost as useful as new data (Muennighoff et al., arXiv:2305.16264).
+"""
+
+BLOCK_BYTES, MAX_BLOCKS = 1 << 18, 1024
+"""Size of a block, in bytes, and the maximum number of blocks used to compute a fingerprint.
+
+For sources larger than 256 MiB, evenly spaced blocks are sampled.
+"""
+
+logger = logging.getLogger(__name__)
+
+
+class MissingData(ConfigError):
+    """Raised when a peer has neither the run's corpus nor its own training data."""
+
+
+@dataclass(frozen=True)
+class DataSources:
+    """A peer's data sources, in the format that `SourceLoader.open` accepts.
+
+    Attributes:
+        train: Sources to train on.
+        corpus: The run's corpus, resolved to local paths. This tuple is empty if any part of the corpus is missing.
+    """
+
+    train: tuple[str, ...]
+    corpus: tuple[str, ...]
+
+    @property
+    def validation(self) -> tuple[str, ...]:
+        """Sources from which the validation set is drawn."""
+        return self.corpus or self.train
+
+
+def pin_files(where: str) -> Pin:
+    """Return the name, size and fingerprint of a file, folder or glob.
+
+    Raises:
+        ConfigError: If the files cannot be read.
+    """
+    try:
+        sizes = {path: path.stat().st_size for path in find_files(where)}
+        digest, total = hashlib.sha256(",".join(map(str, sizes.values())).encode()), sum(sizes.values())
+        stride, start = max(BLOCK_BYTES, -(-total // MAX_BLOCKS)), 0
+        for path, size_bytes in sizes.items():
+            for offset in range(-start % stride if stride > BLOCK_BYTES else 0, size_bytes, stride):
+                with path.open("rb") as file:
+                    file.seek(offset)
+                    digest.update(file.read(BLOCK_BYTES))
+            start += size_bytes
+    except OSError as error:
+        raise unreadable(where, error) from error
+    return Pin(re.sub(r"[^\w.*-]", "_", Path(where).name)[:100], total, digest.hexdigest()[:32])
+
+
+def pin_paths(sources: Sequence[str]) -> dict[str, Pin]:
+    """Return the name, size and fingerprint of each local source, keyed by absolute path.
+
+    Raises:
+        ConfigError: If a source is invalid or cannot be read.
+    """
+    local = [each for each in source.parse(sources) if each.local]
+    return {each.location: pin_files(each.location) for each in local}
+
+
+def pin_corpus(run: Manifest) -> Manifest:
+    """Return a copy of the manifest with its data sources pinned.
+
+    Local files are pinned to their content fingerprints, and Hub datasets are pinned to specific commits.
+
+    Raises:
+        ConfigError: If a source is missing or unreadable.
+        Unreachable: If the Hub cannot be reached.
+    """
+    pins = pin_paths(run.data.corpus)
+    sources = source.parse(run.data.corpus)
+    return run.with_corpus(
+        [each.moved(str(pins[each.location])) if each.local else pin_commit(each) for each in sources]
+    )
+
+
+def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Path) -> Manifest:
+    """Set the length of a new run based on the options, the manifest file or the size of the corpus.
+
+    If no length is specified, a run on a custom corpus is limited to `DEFAULT_EPOCHS` epochs. Unless there is a
+    manifest file, the batch of a pretrained model is fitted to the corpus.
+
+    Args:
+        config: The options that define the run.
+        run: The run's manifest.
+        sources: The run's corpus, resolved to local paths.
+        cache: Folder for tokenized text.
+
+    Raises:
+        PeerError: If the size of the corpus is needed and cannot be determined.
+    """
+    if config.lora and not (config.data or config.run):
+        raise ConfigError("--lora needs data to fine-tune on; specify a dataset with --data FILE")
+    if config.peers and config.data:
+        run = replace(run, peers=config.peers)
+    elif (config.peers or 1) > (run.peers or 1):
+        # Do not store --peers in the manifest, because doing so would change the id of a shared run.
+        logger.info(f"--peers applies only to this peer; the others must also pass --peers {config.peers}")
+    is_pinned = any(each.pin for each in source.parse(sources))
+    if run.is_pretrained and config.data and not (config.run or is_pinned):
+        run = _with_fitted_batch(run, sources, cache)
+
+    @activity("measuring the corpus")
+    def tokens_in(epochs: float) -> int:
+        if is_pinned:
+            raise ConfigError(f"counting epochs requires a copy of {run.data.description}; pass its path with --data")
+        per_epoch = estimate_tokens(sources, run.load_tokenizer(), cache, run.data.sequence_length)
+        # Round to whole steps, because a remainder would cost a full step at a learning rate close to zero.
+        return run.tokens_per_step * max(1, round(epochs * per_epoch * (run.peers or 1) / run.tokens_per_step))
+
+    table = toml.parse(toml.read(config.run)) if config.run else {}
+    if any(config.length):
+        run = run.with_length(*config.length)
+    if run.epochs and (not run.tokens or (config.data and "tokens" not in table)):
+        return replace(run, tokens=tokens_in(run.epochs)).check()
+    has_own_corpus = config.data or "corpus" in table.get("data", {})
+    if any(config.length) or LENGTH_KEYS & table.keys() or is_pinned or not has_own_corpus:
+        return run
+    limit = tokens_in(DEFAULT_EPOCHS)
+    planned = run.tokens or run.rounds * (run.inner_steps or math.inf) * run.tokens_per_step
+    return replace(run, tokens=limit) if limit < planned else run
+
+
+@activity("measuring the corpus")
+def _with_fitted_batch(run: Manifest, sources: Sequence[str], cache: Path) -> Manifest:
+    loader = SourceLoader(run.load_tokenizer(), run.data.sequence_length, run.shards, run.seed, cache)
+    sizes = [size for each in source.parse(sources) if (size := loader.measure(each))]
+    if len(sizes) < len(sources):
+        return run
+    batch, length = fit_batch(run.data.batch, run.data.sequence_length, sizes)
+    return replace(run, data=replace(run.data, batch=batch, sequence_length=length))
+
+
+def complete_run(config: Config, run: Manifest) -> Manifest:
+    """Set the run's length and pin its corpus in the same way as `peer join`."""
+    if run.organizer:
+        return run
+    return pin_corpus(plan_length(replace(config, data=()), run, run.data.corpus, Home(config.home).cache))
+
+
+def select_data(config: Config, run: Manifest) -> DataSources:
+    """Return the sources that a peer trains and validates on.
+
+    If `config.data` points to copies of the run's files, the peer trains on the run's corpus with the sampling weights
+    and columns defined by the run. Otherwise, `config.data` is treated as the peer's own data. Hub datasets in the
+    corpus are read at the commits pinned in the manifest.
+
+    Raises:
+        MissingData: If the peer has no training data.
+    """
+    wanted = source.parse(run.data.corpus)
+    pinned = {Source.parse(each.at_commit("")).where: each.where for each in wanted}
+    own = tuple(each.moved(pinned.get(each.where, each.where)) for each in source.parse(config.data))
+    given = source.parse(own)
+    needed = {pin.fingerprint for pin in run.data.pins}
+    saved = [path for path, value in SavedSettings.load(Home(config.home)).fingerprints.items() if value in needed]
+    copies: dict[str, str] = {}  # Maps fingerprints to paths.
+    for path in dict.fromkeys([*(each.location for each in given if each.local), *saved]):
+        if needed - copies.keys():
+            with suppress(ConfigError):  # A missing training source is reported later, when it is opened.
+                copies.setdefault(pin_files(path).fingerprint, path)
+    if needed - copies.keys():
+        if not given:
+            lost = [path for path in saved if path not in map(copies.get, needed)]
+            reason = f"'{lost[0]}' has changed or is missing" if lost else "no local copy is known"
+            raise MissingData(f"run {run.name} trains on {run.data.description}, but {reason}")
+        return DataSources(own, ())
+    corpus = tuple(each.moved(copies[each.pin.fingerprint]) if each.pin else each.written for each in wanted)
+    return DataSources(corpus if not given or _supplies(given, source.parse(corpus)) else own, corpus)
+
+
+def _supplies(given: Sequence[Source], corpus: Sequence[Source]) -> bool:
+    """Return whether `given` lists exactly the files of `corpus`, without overriding weights or columns."""
+    files = {each.location for each in corpus if each.local}
+    forms = {source.absolute(form) for each in corpus for form in (each.where, each.name, each.written)}
+    has_files = bool(files) and files <= {each.location for each in given}
+    return has_files and all(source.absolute(each.written) in forms for each in given)
+
+
+def with_validation_data(run: Manifest, home: Path) -> Manifest:
+    """Return a copy of the manifest that uses the local peer's validation sources as its corpus.
+
+    The result is intended for evaluation only. If the home directory belongs to a different run, the directory is
+    used only to locate a copy of this run's corpus.
+
+    Raises:
+        ConfigError: If the settings in the home directory are invalid or the data is unavailable.
+    """
+    config, manifest = Config.load({"home": str(home)}), Home(home).manifest
+    if config.data and not (manifest.exists() and Manifest.load(manifest).run_id == run.run_id):
+        config = replace(config, data=())
+    try:
+        return run.with_corpus(select_data(config, run).validation)
+    except MissingData as error:
+        raise MissingData(
+            f"{error}; select a home that has the data with --home, or evaluate on other text with --data FILE"
+        ) from error

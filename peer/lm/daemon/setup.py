@@ -1,0 +1,170 @@
+"""Builds a `Trainer` from the configuration.
+
+The model, its initial weights and the data are loaded without contacting other peers.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from dataclasses import asdict, replace
+from threading import Thread
+
+from torch import nn
+
+from peer.errors import ConfigError, PeerError
+from peer.events import TaskInfo
+from peer.lm.daemon.config import Config
+from peer.lm.daemon.run_data import select_data
+from peer.lm.data.loader import Mixture, SourceLoader, estimate_tokens
+from peer.lm.data.sampler import Ints, heldout_batches
+from peer.lm.device import Backend, choose_backend, unused_gpu_warning
+from peer.lm.export.loading import load_weights
+from peer.lm.manifest import Manifest
+from peer.lm.models import causal_lm
+from peer.lm.models.lora import is_adapter, read_adapter
+from peer.lm.training.gradient_accumulation import GradientAccumulator
+from peer.lm.training.host_memory import training_need
+from peer.lm.training.multi_gpu import DataParallelGradients, WorkerGroup, WorkerTask
+from peer.lm.training.placement import free_gpu_bytes, place_state
+from peer.lm.training.trainer import PrivateSample, Trainer, ValidationSet
+from peer.replica.checkpoints import checkpoint_list
+from peer.replica.state import shapes_of
+from peer.system import runtime
+from peer.system.cpu import avoid_fragmentation, keep_freed_memory, release_freed_memory
+from peer.system.gpu_usage import installed_gpus
+from peer.system.home import Home
+from peer.system.progress import activity
+
+VALIDATION_TOKENS, MIN_SEQUENCES, MAX_SEQUENCES = 16_384, 8, 32
+"""Target number of tokens, and minimum and maximum number of sequences, in the validation set.
+
+The size depends only on the run, so that validation losses are comparable across peers.
+"""
+
+CORPUS_SIZE_WAIT_S = 5.0
+SAMPLE_WAIT_S = 60.0
+NEW_WAIT_S, RESUMED_WAIT_S = 5.0, 30.0
+"""Time, in seconds, to wait for the validation set when starting without and with a checkpoint."""
+
+logger = logging.getLogger(__name__)
+
+
+@activity("loading the model and the data")
+def set_up_training(
+    config: Config, run: Manifest, home: Home, info: TaskInfo, workers: WorkerGroup | None = None
+) -> tuple[Trainer, ValidationSet, PrivateSample]:
+    """Build the model and open the data, recording their properties in `info`.
+
+    Returns:
+        The trainer, the validation set, and the data on which other peers' weights are judged.
+
+    Raises:
+        ConfigError: If the device, the model or the data cannot be used, or if the machine has too little memory.
+    """
+    device = config.device if workers is None else workers.device(config.device)
+    backend = choose_backend(device, config.dtype, config.compile)
+    if warning := unused_gpu_warning(device, backend.device, installed_gpus()):
+        logger.warning("%s", warning)
+    if backend.device.type == "cpu":
+        (avoid_fragmentation if run.lora else keep_freed_memory)()
+    tokenizer, length = run.load_tokenizer(), run.data.sequence_length
+    causal_lm.check_tokenizer_fits(run.config, tokenizer.vocabulary_size, length)
+    info.processes = 1 if workers is None else workers.size
+    need = training_need(run, backend, info.processes, free_gpu_bytes(backend))
+    info.memory_bytes = need.total_bytes
+    if warning := need.check():
+        logger.warning("%s", warning)
+    data = select_data(config, run)
+    loader = SourceLoader(tokenizer, length, run.shards, run.seed, home.cache)
+    reader = loader.open(data.train)
+    gradients = _gradient_accumulator(config, run, home, backend, workers)
+    logger.info("training on %s (micro-batch %d, batch %d)", backend, gradients.micro_batch, run.data.batch)
+    release_freed_memory()  # On a GPU, this includes the copy of the model that was built on the CPU.
+    shapes = shapes_of(causal_lm.trained_parameters(gradients.model))
+    placement = place_state(run, backend, shapes, free_gpu_bytes(backend))
+    if placement.reason:
+        logger.info("%s", placement.reason)
+    trainer = Trainer(run, gradients, reader, placement, info)
+    info.model, info.dtype = run.model, str(backend.dtype).removeprefix("torch.")
+    info.join_command = "peer join {}"
+
+    def measure_corpus() -> None:
+        with suppress(PeerError):  # Errors are ignored because the size is used only for display.
+            tokens = estimate_tokens(data.corpus, tokenizer, home.cache, length) if data.corpus else None
+            info.dataset_size = tokens and tokens * (run.peers or 1)
+
+    measuring = Thread(target=measure_corpus, name="corpus-size", daemon=True)
+    measuring.start()
+    measuring.join(CORPUS_SIZE_WAIT_S)
+    validation_set = ValidationSet(
+        trainer,
+        lambda: _validation_windows(reader if data.validation == data.train else loader.open(data.validation), length),
+    )
+    validation_set.windows(RESUMED_WAIT_S if checkpoint_list.newest(home.path) else NEW_WAIT_S)
+    return trainer, validation_set, PrivateSample(trainer, lambda: _private_windows(loader, data.validation))
+
+
+def _validation_windows(reader: Mixture, length: int) -> Ints:
+    """Return validation token ids of shape (sequences, length + 1).
+
+    Raises:
+        ConfigError: If the data is too small to provide a validation set.
+    """
+    count = _count_sequences(length)
+    return next(heldout_batches(reader.heldout(count * length + 1, length + 1), length, count, count))
+
+
+def _private_windows(loader: SourceLoader, sources: Sequence[str]) -> Ints:
+    """Return token ids of shape (sequences, length + 1) from a secret position in the training split.
+
+    Raises:
+        Cancelled: If the data does not arrive within `SAMPLE_WAIT_S`.
+    """
+    random = runtime.rng()
+    shard, epoch = random.randrange(loader.shards), random.randrange(2**31)
+    end_s = runtime.monotonic() + SAMPLE_WAIT_S
+    with closing(loader.open(sources)) as reader:
+        return reader.sample(shard, epoch, _count_sequences(loader.length), lambda: runtime.monotonic() > end_s)
+
+
+def _count_sequences(length: int) -> int:
+    return min(MAX_SEQUENCES, max(MIN_SEQUENCES, VALIDATION_TOKENS // length))
+
+
+def _initial_model(config: Config, run: Manifest, home: Home) -> nn.Module:
+    """Build the model, and load the run's initial weights if they are available.
+
+    Raises:
+        ConfigError: If the hash of the weights does not match the manifest.
+    """
+    if not run.init_hash or config.init is None or checkpoint_list.newest(home.path) is not None:
+        return causal_lm.initial_weights(run.config, run.seed)
+    model = causal_lm.read_weights(config.init, run.config)
+    if (found := causal_lm.weights_hash(model)) != run.init_hash:
+        raise ConfigError(
+            f"the weights in '{config.init}' have the hash {found:.12}, but this run expects {run.init_hash:.12}; "
+            "use the organizer's weights, or omit --init to download them from another peer"
+        )
+    return model
+
+
+def _gradient_accumulator(
+    config: Config, run: Manifest, home: Home, backend: Backend, workers: WorkerGroup | None
+) -> GradientAccumulator:
+    batch, length = run.data.batch, run.data.sequence_length
+    if run.lora:
+        base = run.lora.find_base(run.base_cache, config.init)
+        model = run.lora.load(base, run.config, backend.dtype, run.seed, backend.device)
+        if run.init_hash and config.init and is_adapter(config.init):  # Other peers download these weights.
+            load_weights(model, read_adapter(config.init))
+    else:
+        model = _initial_model(config, run, home)
+    if workers is None:
+        return GradientAccumulator(model, backend, batch, length)
+    logger.info("splitting each batch across %d processes", workers.size)
+    task = WorkerTask(run.config, -(-batch // workers.size), length, config.dtype, config.compile)
+    if run.lora:
+        task = replace(task, lora=asdict(run.lora), base=str(base))
+    return DataParallelGradients(workers, model, task, backend)

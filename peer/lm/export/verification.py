@@ -1,0 +1,88 @@
+"""Measure the validation loss of weights before they are exported."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+import torch
+
+from peer.errors import ConfigError
+from peer.lm.data.sampler import Tokens, heldout_batches
+from peer.lm.export.loading import load_weights
+from peer.lm.export.model_source import Measurement, ModelSource
+from peer.lm.manifest import Manifest
+from peer.lm.training.evaluation import COMPARED_TOKENS, MIN_WINDOWS, mean_loss
+from peer.lm.training.gradient_accumulation import MICRO_TOKENS
+from peer.replica.state import Tensors, is_out_of_memory
+from peer.system.progress import activity
+
+_MEASURING = "measuring the validation loss, which --no-eval skips"
+
+
+def verified_tokens(run: Manifest) -> int:
+    """Return the number of tokens on which `Verifier` evaluates a run's models."""
+    return max(COMPARED_TOKENS, MIN_WINDOWS * run.data.sequence_length)
+
+
+class Verifier:
+    """Evaluates weights on a fixed text and compares them with a baseline. One model is kept in memory.
+
+    The baseline is the run's initial model. A manifest does not say where the initial weights of a full fine-tuning run
+    can be found, so the baseline of such a run has random weights.
+
+    Args:
+        run: The run's manifest.
+        text: One-dimensional array of validation token ids.
+        data: Description of the text for the model card.
+        device: Device to evaluate on. The CPU is used if the model does not fit.
+
+    Raises:
+        PeerError: If the text is empty, or if the base model of a LoRA run is unavailable.
+    """
+
+    def __init__(self, run: Manifest, text: Tokens, data: str, device: torch.device) -> None:
+        length = max(1, min(run.data.sequence_length, len(text) - 1))
+        batch_size = max(1, MICRO_TOKENS.get(device.type, MICRO_TOKENS["cpu"]) // length)
+        self._batches = list(heldout_batches(text, length, batch_size, verified_tokens(run) // length))
+        self._model = run.initial_model()
+        self._device = device
+        try:
+            self._model.to(device)
+        except RuntimeError as error:
+            if not is_out_of_memory(error):
+                raise
+            self._device = torch.device("cpu")
+            self._model.to(self._device)
+        with activity(_MEASURING):
+            loss = mean_loss(self._model, self._batches, self._device)
+        baseline = "the base model" if run.lora else "random weights"
+        self._baseline = Measurement(loss, loss, baseline if run.init_hash else "the initial weights", data)
+
+    def measure(self, weights: Tensors) -> Measurement:
+        """Return the loss of the weights. The loss is NaN if the model cannot run with them.
+
+        Raises:
+            ConfigError: If the weights do not match the model or are not finite, or if the device runs out of memory.
+        """
+        load_weights(self._model, weights)
+        try:
+            with activity(_MEASURING):
+                loss = mean_loss(self._model, self._batches, self._device)
+        except (RuntimeError, IndexError):  # A buffer may hold indices that are out of range.
+            loss = math.nan
+        return replace(self._baseline, loss=loss)
+
+    def verify_checkpoint(self, found: ModelSource) -> ModelSource:
+        """Return a checkpoint's model with its measured loss.
+
+        Raises:
+            ConfigError: If the model is clearly worse than the baseline.
+        """
+        measurement = self.measure(found.weights)
+        if measurement.is_broken:
+            raise ConfigError(
+                f"the checkpoint of round {found.round} has a validation loss of {measurement}, so it has diverged or "
+                "overfitted; try --checkpoint best, or export it without this check by adding --no-eval"
+            )
+        return replace(found, measurement=measurement)

@@ -1,0 +1,50 @@
+"""An optimizer that applies Muon to the matrices of hidden layers and AdamW to all other weights."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import torch
+
+from peer.lm.optim.adamw import MatrixOptimizer
+from peer.lm.optim.config import InnerConfig
+from peer.replica.orthogonalization import as_wide, batch_by_shape, matmul_dtype, orthogonalize
+from peer.replica.state import Tensors
+
+MOMENTUM = 0.95
+"""The default of `torch.optim.Muon`."""
+
+
+class Muon(MatrixOptimizer):
+    """The algorithm of `torch.optim.Muon`, combined with AdamW for all weights except the hidden matrices.
+
+    This class does not use PyTorch's implementation, which processes one matrix at a time and always computes in
+    bfloat16. Most CPUs and older GPUs support bfloat16 only through slow emulation. Updates are scaled to the typical
+    magnitude of AdamW updates ("match_rms_adamw"), so both optimizers can use the same learning rate and weight decay.
+    """
+
+    def __init__(self, weights: Tensors, inner: InnerConfig, seed: int = 0) -> None:
+        super().__init__(weights, inner, seed)
+        self.param_groups[0]["momentum"] = inner.momentum or MOMENTUM
+
+    def step_matrices(self, matrices: list[Any], lr: float) -> None:
+        """Take an orthogonalized momentum step on each matrix."""
+        for batch in batch_by_shape(dict(enumerate(matrices))):
+            self._step_batch([matrices[index] for index in batch], lr)
+
+    def _step_batch(self, weights: list[Any], lr: float) -> None:
+        """Update a batch of matrices that have the same shape up to a transposition."""
+        momentum = self.param_groups[0]["momentum"]
+        for weight in weights:
+            if not self.state[weight]:
+                self.state[weight]["momentum_buffer"] = torch.zeros_like(weight)
+        buffers = [self.state[weight]["momentum_buffer"] for weight in weights]
+        gradients = [weight.grad for weight in weights]
+        torch._foreach_lerp_(buffers, gradients, 1 - momentum)
+        updates = torch.stack([as_wide(each) for each in gradients])
+        torch._foreach_lerp_(updates.unbind(), [as_wide(each) for each in buffers], momentum)  # Nesterov
+        updates = orthogonalize(updates, matmul_dtype(updates.device))
+        scale = 0.2 * math.sqrt(max(weights[0].shape))
+        torch._foreach_mul_(weights, 1 - lr * self.param_groups[0]["weight_decay"])
+        torch._foreach_add_([as_wide(each) for each in weights], updates.unbind(), alpha=-lr * scale)

@@ -1,0 +1,218 @@
+"""Accumulate the gradients of a batch over micro-batches that fit in device memory."""
+
+from __future__ import annotations
+
+import logging
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from peer.lm.device import Backend, memory_error
+from peer.lm.models.chat import count_labels, split_windows
+from peer.lm.models.loss import NextTokenLoss, fuse_rms_norms
+from peer.replica.state import is_out_of_memory, upload
+
+MICRO_TOKENS = {"cpu": 1024, "cuda": 16384, "mps": 8192}
+"""Maximum number of tokens per micro-batch, by device type."""
+
+MAX_CPU_ADAPTER_TOKENS = 512
+"""LoRA training on the CPU uses gradient checkpointing if a micro-batch has more than this many tokens.
+
+A fixed limit is needed because the operating system swaps memory to disk instead of reporting an out-of-memory error.
+"""
+
+GROWTH_STEPS = 50
+"""Number of steps to wait before increasing a micro-batch size that has been reduced.
+
+This interval doubles each time the size is reduced.
+"""
+
+logger = logging.getLogger(__name__)
+
+
+class GradientAccumulator:
+    """Accumulates the gradients of up to ``batch`` sequences of ``length`` tokens.
+
+    The model is moved to the backend's device.
+
+    Attributes:
+        micro_batch: Number of sequences per forward pass. This number is halved after an out-of-memory error. If the
+            micro-batch size is already 1, gradient checkpointing is enabled instead. Both changes are reverted
+            periodically, since other programs may have released memory.
+    """
+
+    def __init__(self, model: nn.Module, backend: Backend, batch: int, length: int) -> None:
+        self.model = model.to(backend.device)
+        self.backend = backend
+        tokens = MICRO_TOKENS.get(backend.device.type, MICRO_TOKENS["cpu"])
+        self.micro_batch = self._max_micro_batch = min(batch, max(1, tokens // length))
+        self._set_compiled(backend.compiled)
+        self._checkpointing = False
+        is_cpu_adapter = backend.device.type == "cpu" and hasattr(model, "peft_config")
+        self._keeps_checkpointing = is_cpu_adapter and self.micro_batch * length > MAX_CPU_ADAPTER_TOKENS
+        if self._keeps_checkpointing and model.supports_gradient_checkpointing:
+            self._set_checkpointing(True)
+        self._abandoned = False
+        self._stable_steps, self._growth_steps = 0, GROWTH_STEPS
+        self._forward_done: torch.cuda.Event | None = None
+
+    @property
+    def is_compiled(self) -> bool:
+        """Whether torch.compile is in use. It is disabled if it fails."""
+        return self._loss.compiled
+
+    def begin(self) -> None:
+        """Start or restart training.
+
+        The micro-batch size is reset to its maximum, because memory may have been freed in the meantime.
+        """
+        self._abandoned = False
+        self.micro_batch = self._max_micro_batch
+
+    def abandon(self) -> None:
+        """Interrupt the current call to `accumulate`, which then returns None. This method is thread-safe."""
+        self._abandoned = True
+
+    def accumulate(self, windows: NDArray[np.int64], share: float = 1.0, scale: float = 1.0) -> Tensor | None:
+        """Accumulate the gradients of a batch's mean loss, multiplied by ``scale`` and ``share``.
+
+        Args:
+            windows: Token ids of shape (sequences, length + 1). The ids may include the flags defined in
+                `peer.lm.models.chat`.
+            share: Fraction of the data-parallel batch that is handled by this process.
+            scale: Loss scaling factor for float16 training.
+
+        Returns:
+            The mean loss multiplied by ``share``, or None if the computation was abandoned.
+
+        Raises:
+            ConfigError: If a single sequence does not fit into memory.
+        """
+        self._grow_if_due()
+        while True:
+            try:
+                return self._accumulate(windows, share, scale)
+            except Exception as error:  # torch.compile can raise any type of exception, even during the backward pass.
+                # Autograd raises an error if a delta is added to the weights during the backward pass.
+                if self._abandoned:
+                    return None
+                if is_out_of_memory(error):
+                    self._shrink(windows.shape[1] - 1)
+                elif self._loss.compiled:
+                    self._set_compiled(False)
+                    logger.warning("torch.compile failed (%s); using eager mode, which is slower", _summary(error))
+                else:
+                    raise
+            self.zero_grad()
+            torch.cuda.empty_cache()
+
+    def wait_for_forward(self) -> None:
+        """On a GPU, block until the batch's last forward pass has finished.
+
+        The backward pass is already queued, so the GPU stays busy. The host must not run a whole step ahead of the GPU,
+        because an exchange with another peer cannot read the weights until all queued updates have finished.
+        """
+        if self._forward_done is not None:
+            self._forward_done.synchronize()
+
+    def loss(self, windows: NDArray[np.int64]) -> float:
+        """Return the mean loss for a batch of shape (sequences, length + 1), without computing gradients."""
+        return batch_loss(self.model, windows, self.backend, self.micro_batch)
+
+    def zero_grad(self) -> None:
+        """Free the gradients."""
+        self.model.zero_grad(set_to_none=True)
+
+    def _accumulate(self, windows: NDArray[np.int64], share: float, scale: float) -> Tensor | None:
+        """Return the loss, or None if the step was abandoned."""
+        total, count = torch.zeros((), device=self.backend.device), count_labels(windows)
+        for first in range(0, len(windows), self.micro_batch):
+            if self._abandoned:
+                return None
+            micro = windows[first : first + self.micro_batch]
+            total += self._backward(micro, share * count_labels(micro) / count, scale)
+        return total
+
+    def _backward(self, windows: NDArray[np.int64], share: float, scale: float) -> Tensor:
+        device, dtype = self.backend.device, self.backend.dtype
+        with torch.autocast(device.type, dtype, enabled=dtype is not torch.float32):
+            mean: Tensor = self._loss(*_loss_inputs(windows, device)) * share
+        if device.type == "cuda":
+            # A blocking event lets the thread sleep instead of busy-waiting.
+            event = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
+            self._forward_done = torch.cuda.current_stream(device).record_event(event)
+        (mean * scale).backward()  # type: ignore[no-untyped-call]
+        return mean.detach()
+
+    def _set_compiled(self, compiled: bool) -> None:
+        if not compiled:
+            fuse_rms_norms(self.model)
+        self._loss: NextTokenLoss = NextTokenLoss(self.model, compiled)
+
+    def _grow_if_due(self) -> None:
+        self._stable_steps += 1
+        if self._stable_steps % self._growth_steps:
+            return
+        if self._checkpointing and not self._keeps_checkpointing:
+            self._set_checkpointing(False)
+        elif self.micro_batch < self._max_micro_batch:
+            self.micro_batch = min(2 * self.micro_batch, self._max_micro_batch)
+        else:
+            self._growth_steps = GROWTH_STEPS
+
+    def _set_checkpointing(self, enabled: bool) -> None:
+        self._checkpointing = enabled
+        # In older versions of transformers, these methods exist only with the "gradient" prefix.
+        prefix = "activation" if hasattr(self.model, "activation_checkpointing_enable") else "gradient"
+        if enabled:
+            getattr(self.model, f"{prefix}_checkpointing_enable")({"use_reentrant": False})
+        else:
+            getattr(self.model, f"{prefix}_checkpointing_disable")()
+
+    def _shrink(self, length: int) -> None:
+        """Halve the micro-batch size, or enable gradient checkpointing. The effective batch size is unchanged."""
+        self._stable_steps, self._growth_steps = 0, 2 * self._growth_steps
+        if self.micro_batch > 1:
+            self.micro_batch //= 2
+            logger.info("memory is low; temporarily reducing the micro-batch size to %d", self.micro_batch)
+        elif not self._checkpointing and getattr(self.model, "supports_gradient_checkpointing", False):
+            self._set_checkpointing(True)
+            logger.info("memory is low; temporarily enabling gradient checkpointing, which is slower")
+        else:
+            raise memory_error(self.backend.device, f"a single sequence of {length} tokens")
+
+
+@torch.no_grad()
+def batch_loss(model: nn.Module, windows: NDArray[np.int64], backend: Backend, micro_batch: int) -> float:
+    """Return the mean loss in nats per labeled token, without computing gradients.
+
+    Args:
+        windows: Token ids of shape (sequences, length + 1).
+        micro_batch: Number of sequences per forward pass. This number is halved after each out-of-memory error.
+
+    Raises:
+        ConfigError: If a single sequence does not fit into memory.
+    """
+    loss, device, dtype = NextTokenLoss(model), backend.device, backend.dtype
+    while micro_batch:
+        try:
+            parts = np.split(windows, range(micro_batch, len(windows), micro_batch))
+            with torch.autocast(device.type, dtype, enabled=dtype is not torch.float32):
+                total = sum(float(loss(*_loss_inputs(part, device))) * count_labels(part) for part in parts)
+            return total / count_labels(windows)
+        except (RuntimeError, MemoryError) as error:
+            if not is_out_of_memory(error):
+                raise
+            micro_batch //= 2
+    raise memory_error(device, f"a single sequence of {windows.shape[1] - 1} tokens")
+
+
+def _loss_inputs(windows: NDArray[np.int64], device: torch.device) -> Tensor:
+    """Stack the arguments of `NextTokenLoss` and move them to the device in a single host-to-device copy."""
+    return upload(torch.from_numpy(np.stack(split_windows(windows))), device)
+
+
+def _summary(error: BaseException) -> str:
+    return " ".join(str(error).split("\n\n")[0].split())[:200]

@@ -1,0 +1,257 @@
+"""Run a language model's inner steps: read a batch, accumulate and clip the gradients, and step the optimizer."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Callable, Iterator
+from dataclasses import asdict
+from functools import cache
+from threading import Thread
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+
+from peer.errors import Cancelled, ConfigError, PeerError
+from peer.events import TaskInfo
+from peer.lm.data.loader import Mixture
+from peer.lm.data.sampler import Cursor, DataCursor, Ints
+from peer.lm.device import memory_error
+from peer.lm.manifest import Manifest
+from peer.lm.models.causal_lm import trained_parameters
+from peer.lm.models.chat import count_labels
+from peer.lm.training.gradient_accumulation import GradientAccumulator
+from peer.lm.training.placement import PartwiseOptimizer, Placement
+from peer.replica.state import is_out_of_memory
+from peer.system import runtime
+
+if TYPE_CHECKING:
+    from peer import Optimizer
+
+MAX_FAILED_UPDATES = 3
+"""Maximum number of consecutive out-of-memory errors in the optimizer."""
+
+VALIDATION_BATCH_TOKENS, MIN_VALIDATION_BATCHES = 1024, 4
+"""Target size of a validation batch (in tokens) and the minimum number of validation batches.
+
+Several batches are needed to estimate the standard error of a change in loss.
+"""
+
+RETRY_S = 30.0
+
+EPOCHS_PER_ROUND = 1 << 20
+"""A peer without a read position starts at this multiple of the round, an epoch that it cannot have reached before.
+
+It may have lost its disk, and would otherwise repeat its batches.
+"""
+
+logger = logging.getLogger(__name__)
+
+
+class Trainer:
+    """Performs the inner optimization steps of a language model.
+
+    Args:
+        run: The run's manifest.
+        gradients: The gradient accumulator, which holds the model.
+        reader: The training data.
+        placement: The state to offload to the CPU.
+        info: Object that collects statistics for the event log.
+
+    Attributes:
+        inner: The run's inner optimizer. Pass it to `peer.Optimizer` together with `model` and `offload`.
+        cursor: Current read position in the training data.
+    """
+
+    def __init__(
+        self,
+        run: Manifest,
+        gradients: GradientAccumulator,
+        reader: Mixture,
+        placement: Placement | None = None,
+        info: TaskInfo | None = None,
+    ) -> None:
+        self.gradients, self.model, self.device = gradients, gradients.model, gradients.backend.device
+        self._run, self._reader, self._info = run, reader, info or TaskInfo()
+        self.offload = placement.moved if placement else {}
+        weights = trained_parameters(self.model)
+        self._weights = list(weights.values())
+        offloaded = [weights[name] for name in self.offload.get("inner", ())]
+        self.inner = PartwiseOptimizer(run.inner.build(weights, run.seed), self._weights, offloaded)
+        self.cursor = Cursor()
+        self._failed_updates = self._revision = 0
+        self._reset_scaler()
+
+    @property
+    def split(self) -> str:
+        """How much of the data is held out for validation, in words."""
+        return self._reader.split
+
+    def step(self, optimizer: Optimizer) -> None:
+        """Perform one inner step.
+
+        The step is skipped if the peer leaves the run or the gradient computation is abandoned.
+        """
+
+        def is_cancelled() -> bool:
+            optimizer.poll()
+            return optimizer.finished
+
+        began_s, info = runtime.monotonic(), self._info
+        if not self.cursor.places:
+            self.cursor = self._reader.start(optimizer.shard, EPOCHS_PER_ROUND * optimizer.progress.round)
+        cursor = self.cursor if self.cursor.shard == optimizer.shard else self.cursor.moved(optimizer.shard)
+        try:
+            batch, cursor = self._reader.read(cursor, self._run.data.batch, is_cancelled)
+        except Cancelled:
+            return
+        info.data_wait_s += runtime.monotonic() - began_s
+        if (revision := optimizer.progress.revision) != self._revision:
+            self._revision = revision
+            self.gradients.begin()
+            self._reset_scaler()
+        loss = self.gradients.accumulate(batch, scale=self._scaler.get_scale())
+        self.gradients.wait_for_forward()
+        info.micro_batch, info.bad_rows = self.gradients.micro_batch, self._reader.bad_rows
+        if loss is not None:
+            self.cursor = cursor  # Advance the cursor first, because the optimizer step may save it in a checkpoint.
+            self._try_update(optimizer, loss)
+        self.gradients.zero_grad()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the current read position in the training data."""
+        return asdict(self.cursor)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the read position in the training data."""
+        self.cursor = Cursor(**state | {"places": {name: DataCursor(**each) for name, each in state["places"].items()}})
+
+    def close(self) -> None:
+        """Close the data reader. No further steps can be taken afterwards."""
+        self._reader.close()
+
+    def _reset_scaler(self) -> None:
+        """Reset the loss scaler that prevents float16 gradients from underflowing.
+
+        A reset is needed because non-finite weights drive the scale to zero.
+        """
+        self._scaler = torch.amp.GradScaler(self.device.type, enabled=self.gradients.backend.dtype is torch.float16)
+        self._scaler.scale(torch.zeros((), device=self.device))
+
+    def _try_update(self, optimizer: Optimizer, loss: Tensor) -> None:
+        """Update the weights.
+
+        After an out-of-memory error, the rest of the step is skipped, since a retry would update some weights twice.
+        """
+        try:
+            self._update(optimizer, loss)
+            self._failed_updates = 0
+        except (RuntimeError, MemoryError) as error:
+            if not is_out_of_memory(error):
+                raise
+            self._failed_updates += 1
+        if self._failed_updates > MAX_FAILED_UPDATES:
+            raise memory_error(self.device, "the optimizer step")
+        if self._failed_updates:
+            logger.warning("out of memory in the optimizer; skipping the step and offloading state to the CPU")
+            optimizer.offload()
+            self._reset_scaler()
+
+    def _update(self, optimizer: Optimizer, loss: Tensor) -> None:
+        self._scaler.unscale_(optimizer)
+        clip_gradients(self._weights, self._run.inner.clip)
+        self._scaler.step(optimizer, loss=loss, work=self._run.tokens_per_step)
+        self._scaler.update()
+
+
+def clip_gradients(weights: list[Tensor], max_norm: float) -> None:
+    """Clip the norm of the gradients. If the norm is not finite, the gradients are set to zero."""
+    norm = nn.utils.clip_grad_norm_(weights, max_norm)
+    # A single bad batch must not corrupt the weights. On a GPU, the mask is applied unconditionally, because
+    # branching on the norm would force a host synchronization.
+    if norm.device.type != "cpu" or not norm.isfinite():
+        is_bad = ~norm.isfinite()
+        for weight in weights:
+            if weight.grad is not None:
+                weight.grad.masked_fill_(is_bad, 0.0)
+
+
+class ValidationSet:
+    """Computes validation losses, for use as a trainer's ``eval_fn``.
+
+    The data is read in a background thread so that a remote source does not delay training.
+
+    Args:
+        trainer: The trainer, whose model is evaluated.
+        read: Function that returns token ids of shape (sequences, length + 1). The call is retried if it raises
+            `Unreachable`.
+        retry_s: Minimum time between two read attempts, in seconds.
+    """
+
+    def __init__(self, trainer: Trainer, read: Callable[[], Ints], retry_s: float = RETRY_S) -> None:
+        self._trainer, self._read, self._retry_s = trainer, read, retry_s
+        self._windows: Ints | None = None
+        self.error: PeerError | None = None
+        self._start_reading()
+
+    def __call__(self) -> Iterator[float]:
+        """Yield one loss per batch, or nothing until the data is available."""
+        if self._windows is not None:
+            yield from _batch_losses(self._trainer, self._windows)
+
+    @property
+    def dataset(self) -> str:
+        """Hash of the validation set, or an empty string if the set is not available yet."""
+        windows = self.windows()
+        return "" if windows is None else hashlib.sha256(windows.astype("<i8").tobytes()).hexdigest()[:16]
+
+    def windows(self, timeout_s: float = 0.0) -> Ints | None:
+        """Return the token ids, or None if they do not become available within the timeout."""
+        has_failed = not self._reading.is_alive() and self._windows is None
+        if has_failed and not isinstance(self.error, ConfigError) and runtime.monotonic() >= self._next_s:
+            self._start_reading()
+        self._reading.join(timeout_s)
+        return self._windows
+
+    def _start_reading(self) -> None:
+        self._next_s = runtime.monotonic() + self._retry_s
+        self._reading = Thread(target=self._try_to_read, name="validation-set", daemon=True)
+        self._reading.start()
+
+    def _try_to_read(self) -> None:
+        try:
+            self._windows = self._read()
+        except PeerError as error:
+            if self.error is None:
+                logger.warning("the validation loss cannot be measured: %s", error)
+            self.error = error
+
+
+class PrivateSample:
+    """Computes losses on training data that other peers cannot predict, for use as a trainer's ``private_eval_fn``.
+
+    Args:
+        trainer: The trainer, whose model is evaluated.
+        read: Function that returns token ids of shape (sequences, length + 1). It is called when the first loss is
+            needed, and again each time until it succeeds.
+    """
+
+    def __init__(self, trainer: Trainer, read: Callable[[], Ints]) -> None:
+        self._trainer = trainer
+        self._read = cache(read)
+
+    def __call__(self) -> Iterator[float]:
+        """Yield one loss per batch, or nothing if the data is unavailable."""
+        try:
+            windows = self._read()
+        except (Cancelled, PeerError):
+            return
+        yield from _batch_losses(self._trainer, windows)
+
+
+def _batch_losses(trainer: Trainer, windows: Ints) -> Iterator[float]:
+    """Yield one loss per batch, weighted so that their mean equals the mean loss over all labeled tokens."""
+    count = min(len(windows), max(MIN_VALIDATION_BATCHES, windows.size // VALIDATION_BATCH_TOKENS))
+    for batch in (windows[first::count].copy() for first in range(count)):
+        yield trainer.gradients.loss(batch) * count_labels(batch) * count / count_labels(windows)

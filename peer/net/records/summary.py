@@ -1,0 +1,173 @@
+"""The published summary of a peer's training state, and the checks that compare two summaries.
+
+A summary is unverified. It is used to prevent models of very different quality from being averaged (`check_partner`)
+and to select the states that are worth downloading (`peer.statesync.replacement`).
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Literal
+
+from peer.errors import ProtocolError, Refusal
+from peer.net.records.fingerprint import Fingerprint, Projection, parse_projection
+from peer.net.records.token_count import MAX_TOKENS, MIN_WORK_WEIGHT, bound_weight
+from peer.net.records.validation import Validation, with_margin
+from peer.net.wire.peer_pb2 import Summary
+
+NON_IID_ADVICE = "If peers are meant to train on different data, use a run with exchange.non_iid = true"
+
+CLEAR_MARGIN = 0.10
+"""Relative difference in loss above which one model is clearly worse than another, so that they are not averaged."""
+
+CLOCK_TOLERANCE = 1.05
+MAX_ROUND = 10**9
+
+WeightsStatus = Literal["missing", "initial", "trained"]
+
+
+class Stage(IntEnum):
+    """How far a peer has come in a run."""
+
+    TRAINING = 0
+    DONE = 1
+    FINAL = 2
+
+
+@dataclass(frozen=True)
+class StateSummary:
+    """The published summary of a peer's training state.
+
+    Attributes:
+        round: Number of completed rounds.
+        generation: See `peer.replica.state.State`.
+        validation: The latest validation result, if any.
+        weights: Status of the weights. The status is "initial" before any significant training, "missing" if the
+            weights are unavailable or not finite, and "trained" otherwise.
+        tokens: See `peer.replica.state.State`.
+        init_hash: The first 16 digits of `State.init_hash`.
+        work_weight: See `Replica.work_weight`.
+        is_done: See `ReplicaStatus.is_done`.
+        is_final: Whether the peer has ended its final averaging, so that its weights no longer change.
+        fingerprint: The latest measurement of the model of a peer that is done.
+    """
+
+    round: int = 0
+    generation: int = 0
+    validation: Validation | None = None
+    weights: WeightsStatus = "trained"
+    tokens: int = 0
+    init_hash: str = ""
+    work_weight: float = MIN_WORK_WEIGHT
+    is_done: bool = False
+    is_final: bool = False
+    fingerprint: Fingerprint | None = None
+
+    @property
+    def stage(self) -> Stage:
+        """Whether the peer is training, done, or has final weights."""
+        return Stage.FINAL if self.is_final else Stage(self.is_done)
+
+    def distance(self, other: StateSummary, origin: Projection) -> float:
+        """Return `Fingerprint.distance`, or infinity unless both models have been measured."""
+        if self.fingerprint is None or other.fingerprint is None:
+            return math.inf
+        return self.fingerprint.distance(other.fingerprint, origin)
+
+    def has_same_model(self, other: StateSummary, origin: Projection) -> bool:
+        """Return whether both models have been measured, and `Fingerprint.matches`."""
+        return bool(self.fingerprint and other.fingerprint and self.fingerprint.matches(other.fingerprint, origin))
+
+    def to_wire(self) -> Summary:
+        """Return the protobuf message."""
+        message = Summary(round=self.round, generation=self.generation, untrained=self.weights != "trained")
+        message.tokens, message.init_hash, message.work_weight = self.tokens, self.init_hash, self.work_weight
+        message.done = self.is_done
+        message.final = self.is_final
+        if self.fingerprint is not None:
+            message.fingerprint.weights.extend(self.fingerprint.weights)
+            message.fingerprint.frozen.extend(self.fingerprint.frozen)
+        if (found := self.validation) is not None:
+            message.loss, message.loss_round, message.dataset = found.loss, found.round, found.dataset
+        return message
+
+    @classmethod
+    def from_wire(cls, message: Summary) -> StateSummary:
+        """Parse a summary received from another peer.
+
+        Raises:
+            ProtocolError: If a value is out of range.
+        """
+        in_range = abs(message.loss) < 1e30  # False for NaN
+        if not in_range or max(message.round, message.loss_round) > MAX_ROUND or len(message.dataset) > 64:
+            raise ProtocolError("malformed", "the state summary has values out of range")
+        validation = Validation(message.loss, message.loss_round, message.dataset) if message.dataset else None
+        weights: WeightsStatus = "initial" if message.untrained else "trained"
+        tokens = min(message.tokens, MAX_TOKENS)
+        fingerprint = None
+        if message.HasField("fingerprint"):
+            sent = message.fingerprint
+            fingerprint = Fingerprint(parse_projection(sent.weights), parse_projection(sent.frozen))
+        return cls(
+            round=message.round,
+            generation=message.generation,
+            validation=validation,
+            weights=weights,
+            tokens=tokens,
+            init_hash=message.init_hash[:16],
+            work_weight=bound_weight(message.work_weight),
+            is_done=message.done,
+            is_final=message.final and fingerprint is not None,
+            fingerprint=fingerprint,
+        )
+
+
+@dataclass(frozen=True)
+class RoundLimits:
+    """Limits on the round numbers and round duration of a run.
+
+    Attributes:
+        max_lag: Maximum number of rounds by which two peers can differ and still average their weights.
+        min_round_s: Shortest possible duration of a round in seconds.
+    """
+
+    max_lag: int
+    min_round_s: float
+
+    def are_near(self, one: int, other: int) -> bool:
+        """Return whether peers at these rounds can average their weights."""
+        return abs(one - other) <= self.max_lag
+
+    def max_rounds(self, seconds: float) -> int:
+        """Return the most rounds by which a peer can advance in some time."""
+        return int(CLOCK_TOLERANCE * seconds / self.min_round_s) + self.max_lag + 1
+
+    def min_seconds(self, rounds: int) -> float:
+        """Return the shortest time in which a peer can advance by some rounds."""
+        return max(0, rounds - self.max_lag - 1) * self.min_round_s / CLOCK_TOLERANCE
+
+
+def check_partner(one: StateSummary, other: StateSummary) -> Refusal | None:
+    """Return a refusal if averaging two peers' weights would degrade the better model, or None otherwise."""
+    if one.generation != other.generation:
+        return Refusal("rollback", "only one of the two peers has applied the organizer's rollback")
+    if one.init_hash != other.init_hash:
+        return Refusal("init-hash", "the models started from different weights, so one has to replace the other")
+    if outclasses(one.validation, other.validation) or outclasses(other.validation, one.validation):
+        detail = "the validation losses differ too much for averaging, so the worse model will be replaced"
+        return Refusal("quality", detail)
+    return None
+
+
+def outclasses(one: Validation | None, other: Validation | None) -> bool:
+    """Return whether the first model is clearly better than the second model on the same validation set.
+
+    If the loss of the second model was measured in an earlier round, that loss is assumed to have since decreased in
+    inverse proportion to the round number.
+    """
+    if one is None or other is None or one.dataset != other.dataset:
+        return False
+    progress = min(1.0, (other.round + 1) / (one.round + 1))
+    return with_margin(one.loss, CLEAR_MARGIN) < progress * other.loss

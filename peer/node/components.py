@@ -1,0 +1,51 @@
+"""The services of a node that need the model, and therefore exist only once the script has created its optimizer."""
+
+from __future__ import annotations
+
+from peer.averaging.averager import Averager
+from peer.membership.member_list import MemberList
+from peer.node.config import SwarmConfig
+from peer.node.ending import Ending
+from peer.replica.checkpoints.checkpointer import Checkpointer
+from peer.replica.state import size_of
+from peer.replica.validator import Validator
+from peer.run.definition import Run
+from peer.run.organizer import is_organizer
+from peer.statesync.recovery import Recovery
+from peer.statesync.replacer import StateReplacer
+from peer.statesync.resume import CheckpointLoader
+from peer.statesync.rollback import RollbackFollower
+from peer.statesync.server import StateServer
+from peer.statesync.sync import StateSync
+from peer.system.event_log import EventLog
+from peer.system.home import Home
+
+
+class Components:
+    """A replica, and the services that validate, save, average, serve and replace it. No task is started."""
+
+    def __init__(
+        self, validator: Validator, members: MemberList, home: Home, config: SwarmConfig, events: EventLog
+    ) -> None:
+        self.validator = validator
+        self.replica = replica = validator.replica
+        run = replica.run
+        max_bytes = config.max_disk or run.disk_budget(size_of(replica.state.weights))
+        self.checkpoints = Checkpointer(home.path, run.run_id, events, max_bytes, lost=lambda: home.lost)
+        self.averager = Averager(config.bandwidth, members, replica, events, _block_advice(home, run))
+        self.state_server = StateServer(replica, members, home.path)
+        self.replacer = StateReplacer(validator, self.checkpoints)
+        self.sync = StateSync(members, self.replacer, home, events, self.averager.suspend)
+        self.loader = CheckpointLoader(self.replacer, home, events, self.averager.suspend)
+        self.recovery = Recovery(self.loader, self.sync.catch_up)
+        self.rollback = RollbackFollower(self.loader)
+        self.ending = Ending(
+            members, validator, self.averager, lambda: bool(self.state_server.readers) or self.sync.is_busy
+        )
+
+
+def _block_advice(home: Home, run: Run) -> str:
+    """Return the sentence that explains how to block peers, with {} in place of their ids."""
+    if is_organizer(home, run):
+        return f"To exclude them, run: peer run block {{}}{home.option}"
+    return "The organizer can exclude them with: peer run block {}" if run.organizer else ""

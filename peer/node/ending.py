@@ -1,0 +1,271 @@
+"""The end of a run: exchange until agreement is measured or until a deadline, make the weights final, and count votes.
+
+Peers learn of each other's models only through the fingerprints in their records. A peer that leaves keeps its
+fingerprint in its tombstone, so that nobody has to wait for the last peer to see it. `peer.node.verdict` makes the
+decisions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from statistics import median_high, median_low
+
+from peer.averaging.averager import Averager
+from peer.membership.member_list import MemberList
+from peer.membership.quorum import Quorum
+from peer.net.records.liveness import is_fresh
+from peer.net.records.member import Member
+from peer.net.records.summary import MAX_ROUND, StateSummary
+from peer.node.verdict import Outcome, Verdict, has_agreed, judge
+from peer.replica.validator import Validator
+from peer.system import runtime
+from peer.system.progress import activity
+from peer.system.units import duration
+
+MIN_PATIENCE_S, MAX_PATIENCE_S = 30.0, 300.0
+"""Bounds on the wait for peers that have not finished, which is otherwise `max_lag` rounds."""
+
+SWEEPS = 24
+"""Number of sweeps for which the deadline leaves time. A sweep reduces the distance between peers by about a third."""
+
+MAX_TRANSFER_S = 3600.0
+"""Upper bound on the time for these sweeps, and on the wait for downloads of the final model."""
+
+MIN_INTERVAL_S, MAX_INTERVAL_S = 0.5, 10.0
+"""Bounds on the time between two measurements, which is otherwise a quarter of a round."""
+
+QUORUM_KEY = "peer.quorum"
+"""Key of the quorum in `State.extra`."""
+
+logger = logging.getLogger(__name__)
+
+
+class Ending:
+    """Runs a peer's final averaging, and gives its verdict.
+
+    Args:
+        members: The member list.
+        validator: Holds the replica, and checks that the final averaging has not harmed it.
+        averager: The averager, which must be running during `run`.
+        is_transferring: Function that returns whether this peer is sending or receiving a state.
+    """
+
+    def __init__(
+        self, members: MemberList, validator: Validator, averager: Averager, is_transferring: Callable[[], bool]
+    ) -> None:
+        self._members = members
+        self._validator = validator
+        self._replica = validator.replica
+        self._averager = averager
+        self._is_transferring = is_transferring
+        self._quorum = members.quorum  # It stops following the member list once it has confirmed the model.
+        self._reached: dict[tuple[str, int], int] = {}  # the highest round of each partner in each generation
+        self._replica.state_hooks.append(lambda: {QUORUM_KEY: self._quorum.state_dict()})
+
+    @property
+    def verdict(self) -> Verdict:
+        """The verdict if this peer were to leave now."""
+        status = self._replica.status
+        if status.is_final and self._awaits_rollback:
+            detail = "the organizer has rolled the run back, but no peer has sent these weights; join again later"
+            return Verdict(Outcome.UNCONFIRMED, detail)
+        if status.is_final:
+            return judge(self._quorum, self._replica.summary, status.origin)
+        if status.is_done:
+            detail = "this peer left before the final averaging was complete, so its model may differ from that of the "
+            outcome = Outcome.UNCONFIRMED if status.has_run_ended else Outcome.UNFINISHED
+            return Verdict(outcome, f"{detail}others; to complete it, run the same command again")
+        return Verdict(Outcome.UNFINISHED, "this peer left before the end of the run")
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether other peers have confirmed this peer's model. Peers that appear later no longer change that."""
+        return bool(self._quorum.known) and self.verdict.is_one_model
+
+    async def restore(self) -> None:
+        """Restore the quorum from the checkpoint that the replica has loaded, and with it any confirmation."""
+        if saved := self._replica.state.extra.get(QUORUM_KEY):
+            self._quorum = self._members.quorum = Quorum.from_state_dict(saved)
+        await self.recognize_final_model()
+
+    def record_absence(self) -> None:
+        """Record that this peer begins to train, and has not seen what the others did before."""
+        self._quorum = self._members.quorum = self._members.quorum.after_absence()
+
+    def observe_members(self) -> None:
+        """Update the quorum from the member list."""
+        self._members.quorum = self._members.quorum.without(lambda _, summary: self._is_superseded(summary))
+        if not self.is_confirmed:
+            self._quorum = self._members.quorum
+
+    async def recognize_final_model(self) -> None:
+        """Make the weights final if they are those of a finished run that the quorum has already confirmed."""
+        replica = self._replica
+        if replica.status.has_run_ended and replica.status.weights == "trained" and not self._awaits_rollback:
+            await replica.queue.run(lambda _: replica.measure_fingerprint())
+            if replica.summary.fingerprint and judge(self._quorum, replica.summary, replica.status.origin).is_one_model:
+                await replica.queue.run(lambda _: replica.finalize())
+
+    async def run(self) -> None:
+        """Run the final averaging, and log the verdict.
+
+        Returns early, without final weights, if the run is amended, the weights are replaced or become non-finite, or
+        a partner resumes training before the model is confirmed.
+        """
+        replica = self._replica
+        with activity("running the final averaging"):
+            if not replica.status.is_final:
+                await self._average()
+            if replica.status.is_final:
+                await self._collect_votes()
+        if replica.status.is_final and self._quorum.known:
+            verdict = self.verdict
+            logger.log(logging.INFO if verdict.is_one_model else logging.WARNING, "%s", verdict.detail)
+
+    async def _average(self) -> None:
+        """Let the averager work until the peers agree or the deadline has passed, and then make the weights final."""
+        replica = self._replica
+        validator = self._validator
+        revision = replica.status.revision
+
+        def is_current() -> bool:
+            status = replica.status
+            return status.is_done and status.revision == revision and status.weights != "missing"
+
+        def finalize(cancelled: Callable[[], bool]) -> None:
+            if is_current() and replica.check_finite():
+                if before is not None:
+                    validator.restore_if_better(before, cancelled)
+                replica.finalize()
+
+        await self._members.refresh(voters=True)
+        if await self._members.refresh_amendment():  # This also tells the others of this peer's amendment.
+            return
+        before = None
+        if self._find_online():
+            self._announce()
+            before = await replica.queue.run(validator.remember_model)
+        elif not has_agreed(self._quorum, replica.summary, replica.status.origin):
+            logger.info("the other peers are offline; waiting up to %s for them", duration(self._patience_s))
+        self._averager.trust.forgive(replica.status.step)
+        began_s = progress_s = runtime.monotonic()
+        first_round = replica.status.round
+        while is_current() and runtime.monotonic() < progress_s + self._patience_s:
+            self._averager.matchmaker.retry_partners()
+            await replica.queue.run(lambda _: replica.measure_fingerprint())
+            await self._compare_records()
+            max_round = first_round + replica.limits.max_rounds(runtime.monotonic() - began_s)
+            partners = self._find_partners()
+            if self._record_progress(partners, max_round):
+                progress_s = runtime.monotonic()
+                await self._follow_round(partners, max_round)
+            if has_agreed(self._quorum, replica.summary, replica.status.origin) and not self._awaits_rollback:
+                break
+            await asyncio.sleep(self._interval_s)
+        # Other peers count a final model as a vote, so it must not be taken back for an amendment that they know of.
+        if not await self._members.refresh_amendment():
+            await replica.queue.run(finalize)
+
+    async def _collect_votes(self) -> None:
+        """Stay until the peers that are online hold this model too, or have stopped making progress toward it."""
+        replica = self._replica
+        began_s = active_s = runtime.monotonic()
+        while replica.status.is_final:
+            await self._compare_records()
+            training = [each for each in self._find_partners() if not each.summary.is_done]
+            if not self.is_confirmed and self._record_progress(training, MAX_ROUND):
+                await replica.queue.run(lambda _: replica.reopen())  # A partner has returned just too late.
+                return
+            now_s = runtime.monotonic()
+            if self._is_transferring():
+                active_s = min(now_s, began_s + MAX_TRANSFER_S)
+            # Until then, a vote may be missing only because this peer has not read the latest record yet.
+            deadline_s = active_s + 2 * self._members.record_age_s + self._interval_s
+            if not self._has_pending_peers() or now_s >= deadline_s:
+                return
+            await asyncio.sleep(self._interval_s)
+
+    async def _compare_records(self) -> None:
+        status = self._replica.status
+        await self._members.publish(status.round, status.shard, self._averager.claims)
+        await self._members.refresh(voters=True)
+
+    async def _follow_round(self, partners: list[Member], max_round: int) -> None:
+        """Keep the round of a peer whose loop has ended close to that of the others, so that exchanges continue.
+
+        It follows them to the very end. Otherwise, it would train on from a confirmed model if it were started again.
+        """
+        replica = self._replica
+        training = [each.round for each in partners if not each.summary.is_done]
+        round = min(median_low(training) if training else median_high(each.round for each in partners), max_round)
+        if not replica.status.has_run_ended:
+            await replica.queue.run(lambda _: replica.follow_round(round))
+            status = replica.status
+            logger.info("round %d of %d: waiting for the other peers to finish", status.round, status.expected_rounds)
+
+    def _announce(self) -> None:
+        if self._replica.status.has_run_ended:
+            logger.info("all rounds are done; running the final averaging")
+        else:
+            logger.info(
+                "the loop ended; running the final averaging until the other peers have finished too. To leave "
+                "instead, press Ctrl-C, or call swarm.stop() after the loop"
+            )
+
+    @property
+    def _patience_s(self) -> float:
+        """The time from the swarm's last progress to the deadline."""
+        replica = self._replica
+        if not replica.run.exchange.per_round:
+            return 0.0
+        waiting_s = min(max(replica.limits.max_lag * replica.status.round_s, MIN_PATIENCE_S), MAX_PATIENCE_S)
+        averaging_s = min(SWEEPS * self._averager.pacer.sweep_s, MAX_TRANSFER_S)
+        return waiting_s + (averaging_s if self._find_online() else 0.0)
+
+    @property
+    def _interval_s(self) -> float:
+        return min(max(self._replica.status.round_s / 4, MIN_INTERVAL_S), MAX_INTERVAL_S)
+
+    @property
+    def _awaits_rollback(self) -> bool:
+        return self._members.amendment.generation > self._replica.status.generation
+
+    def _find_online(self) -> list[Member]:
+        return [each for each in self._members.live if is_fresh(each, self._members.now())]
+
+    def _find_partners(self) -> list[Member]:
+        """Return the voters that are online and whose rounds are close enough for averaging."""
+        own = self._replica.status.round
+        near = [each for each in self._members.live_voters if self._replica.limits.are_near(own, each.round)]
+        online = [each for each in near if is_fresh(each, self._members.now())]
+        return [each for each in online if not self._members.is_auxiliary(each.peer_id)]
+
+    def _record_progress(self, partners: list[Member], max_round: int) -> bool:
+        """Return whether a partner has appeared or completed a round. Each round counts once, which bounds the wait."""
+        rounds = {(each.peer_id, self._replica.status.generation): min(each.round, max_round) for each in partners}
+        advanced = {key: round for key, round in rounds.items() if round > self._reached.get(key, -1)}
+        self._reached |= advanced
+        return bool(advanced)
+
+    def _has_pending_peers(self) -> bool:
+        """Return whether a peer that is online still needs this peer's model, or this peer still needs its vote."""
+        own = self._replica.summary
+        origin = self._replica.status.origin
+        others = [each.summary for each in self._find_online()]
+        if not all(own.has_same_model(each, origin) for each in others):
+            return True
+        return not (all(each.is_final for each in others) or self.verdict.is_one_model)
+
+    def _is_superseded(self, other: StateSummary) -> bool:
+        """Return whether a member's final model is that of an earlier end, so that the member has left this run."""
+        amendment = self._members.amendment
+        if not other.is_final:
+            return False
+        if other.generation < amendment.generation:
+            return True
+        if self._replica.run.has_ended(amendment, other.round, other.tokens):
+            return False
+        own = self._replica.status  # The run has been extended, or the member's loop has ended early.
+        return not own.is_done or own.round > other.round + self._replica.limits.max_lag

@@ -1,0 +1,773 @@
+"""The life of a peer, as one coroutine on the swarm's event loop.
+
+    connect ─► join ─► train ─► finish ─► serve ─► leave
+                         ▲                           │
+                         └───────── resume ◄─────────┘   after a pause, or to replace non-finite weights
+
+Each phase owns its tasks, and the failure of any task fails the peer. Stopping a peer cancels the coroutine, which
+leaves the swarm and saves a checkpoint on its way out. Every way out ends with a `Stop` event that has a verdict.
+
+The node never changes the model itself. It sends commands to the replica's queue, and the training thread runs them
+between two steps. That thread blocks in `Node.wait_for_turn` whenever the node has not released the replica.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import math
+import os
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import asdict, replace
+from functools import partial
+from statistics import median
+from typing import Any, TypeVar
+
+import torch
+
+from peer import __version__
+from peer.errors import ConfigError, PeerError, Refusal
+from peer.events import Alarm, Amended, Pause, Resume, Round, Start, Stop, TaskInfo
+from peer.membership.duplicates import watch_for_duplicates
+from peer.membership.member_list import MemberList
+from peer.membership.shards import choose_shard, resolve_conflict
+from peer.net.addresses import location_of
+from peer.net.base import Network, describe_isolation
+from peer.net.join_link import JoinLink
+from peer.net.link_scope import describe_scope, shareable
+from peer.net.records.summary import Stage
+from peer.node.availability import Availability
+from peer.node.components import Components
+from peer.node.config import SwarmConfig
+from peer.node.gate import Gate
+from peer.node.health import HealthMonitor, Phase
+from peer.node.request_server import RequestServer
+from peer.node.verdict import Outcome, Verdict
+from peer.replica.checkpoints import checkpoint, checkpoint_list
+from peer.replica.outer_step import reset_to_anchor
+from peer.replica.replica import RoundStats
+from peer.replica.state import all_finite
+from peer.replica.validator import Validator
+from peer.run.access import AccessList
+from peer.run.amendment import MAX_ROUNDS, Amendment
+from peer.run.amendment_store import AmendmentStore
+from peer.run.definition import Run
+from peer.run.organizer import correct_start, is_organizer
+from peer.statesync.run_config import MAX_POLL_S, QUIET_ATTEMPTS
+from peer.system import runtime
+from peer.system.cpu import release_freed_memory
+from peer.system.event_log import EventLog
+from peer.system.home import Home
+from peer.system.progress import activity
+from peer.system.tasks import Notifier, background, run_to_completion, run_until
+from peer.system.units import counted
+
+TICK_S = 1.0
+"""Interval at which the node checks what sends no notification, such as the time of day and the files in its home."""
+
+BOOTSTRAP_TIMEOUT_S = 30.0
+"""Time after which a new peer that reaches no bootstrap node goes on without one."""
+
+MAX_SHARD_CHANGES = 4
+"""Limit between two pauses. A change restarts reading, so false claims could make this peer repeat its data."""
+
+T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
+
+
+class Node:
+    """Connects a replica to the other peers of its run. A node must be created on the swarm's event loop.
+
+    Attributes:
+        phase: What the node is doing.
+        components: The result of `attach`, or None until an optimizer has been created.
+        pause_hooks: Functions that are called on the event loop whenever the peer pauses or leaves.
+        stopping: Event that is set once the peer has begun to leave for good.
+        end: The `Stop` event that records why the peer left, or None if the peer is still running.
+    """
+
+    def __init__(
+        self, run: Run, home: Home, config: SwarmConfig, network: Network, events: EventLog, info: TaskInfo
+    ) -> None:
+        self.run = run
+        self.home = home
+        self.config = config
+        self.events = events
+        self.info = info
+        self.members = MemberList(network, run, AmendmentStore(run, home.amendment(run.run_id)), home.swarm)
+        self.phase = Phase.PAUSED
+        self.components: Components | None = None
+        self.pause_hooks: list[Callable[[], None]] = []
+        self.stopping = asyncio.Event()
+        self.end: Stop | None = None
+        self._availability = Availability(config, home)
+        self._gate = Gate(self._check_available, self._report_pause)
+        self._health = HealthMonitor(self.members, events, names_members=is_organizer(home, run))
+        self._requests = RequestServer(run, self.members, events, self._check_active)
+        self._changed = Notifier()  # The member list or the replica's status has changed.
+        self._amendment = Amendment()
+        self._last_round = MAX_ROUNDS
+        self._start: Start | None = None
+        self._is_saved = True
+        self._loop = asyncio.get_running_loop()
+        self._loop_thread = runtime.current().thread_id()
+        self._attaching = threading.Lock()
+        self._is_closing = False
+        self._connected: Future[None] = Future()
+        self._stopped: Future[None] = Future()
+        self._main = asyncio.create_task(self._run())
+
+    # ------------------------------------------------------------------ the life cycle, on the event loop
+
+    async def _run(self) -> None:
+        try:
+            try:
+                async with background(self._watch()):
+                    is_finished = await run_until(self.stopping, self._live())
+                if not self._is_saved:  # Space may have been freed during a pause.
+                    await self._save()
+            finally:
+                self.stopping.set()
+                await self.members.network.close()
+            self.end = self._describe_end(bool(is_finished))
+            self._stopped.set_result(None)
+        except BaseException as error:  # noqa: BLE001  the training thread receives it
+            self._stopped.set_exception(error)
+        if not self._connected.done():
+            self._connected.set_result(None)
+        self._changed.notify()
+        if self.components is not None:
+            self.components.replica.queue.wake()
+
+    async def _live(self) -> bool:
+        """Pass through all phases, and return True. The caller cancels this coroutine to stop the peer."""
+        await self._gate.wait()
+        await self._connect()
+        await self._changed.wait_for(lambda: self.components)  # The script has been loading the model.
+        await self.members.refresh_amendment()
+        self._apply_amendment()
+        async with background(self._follow_amendments()):
+            if self.config.invitation_only:
+                await self._check_invitation_only()
+            how = await self._join()
+            if self._parts.ending.verdict.is_one_model and not self.config.serve:
+                return True
+            self._announce_start(how)
+            async with background(self._watch_for_duplicates()):
+                while not await self._take_part():
+                    await self._resume()
+        return True
+
+    async def _connect(self) -> None:
+        self._enter(Phase.STARTING)
+        self.members.network.add_bootstraps(self._access.auxiliary_addresses)
+        with activity("starting the network"):
+            await self.members.network.start(self._requests.serve)
+        self._connected.set_result(None)
+
+    async def _join(self) -> str:
+        """Load the state from a checkpoint or from other peers, and return its source (see `events.Start.how`).
+
+        Raises:
+            ConfigError: If no usable state is found, or if the model does not match the checkpoint or the other peers.
+        """
+        replica = self._parts.replica
+        if self.members.is_auxiliary(self.members.peer_id) and not replica.is_auxiliary:
+            raise ConfigError("this link appoints an auxiliary peer, which does not train; run: peer auxiliary LINK")
+        with activity("joining the swarm"):
+            if checkpoint_list.newest(self.home.path) is None:
+                await self._reach_bootstrap()
+            is_resumed = await self._parts.loader.resume(self.config.checkpoint)
+            await self._parts.ending.restore()
+            self.members.listeners += [self._parts.ending.observe_members, self._changed.notify]
+            await self.members.refresh()
+            self.members.warn_of_other_versions()
+            has_caught_up = await self._gate.run(partial(self._catch_up, is_resumed))
+            if not (is_resumed or has_caught_up) and self.home.joined.exists():
+                has_caught_up = await self._wait_for_history()
+        if not is_resumed:
+            shard = choose_shard(self.members.peer_id, self.run.shards, {each.shard for each in self.members.trainers})
+            await replica.queue.run(lambda _: replica.set_shard(shard))
+        if self.config.rounds:
+            self._last_round = replica.status.round + self.config.rounds
+        if has_caught_up and replica.status.is_final:
+            await self._save()
+        if has_caught_up or is_resumed:
+            return "caught-up" if has_caught_up else "resumed"
+        return "fresh" if self.members.live else "fresh-alone"
+
+    async def _catch_up(self, is_trained: bool = True) -> bool:
+        """Get the best state that is available before training, and return whether it came from another peer."""
+        replica = self._parts.replica
+        sync = self._parts.sync
+        if is_trained and not await replica.queue.run(lambda _: replica.check_finite()):
+            await self._parts.recovery.recover()
+        await self._parts.rollback.follow(self.members.amendment.rollback)
+        if replica.status.weights == "missing":
+            await sync.download_initial_weights()
+        elif self._parts.ending.is_confirmed or not await sync.catch_up():
+            return False
+        await self._parts.ending.recognize_final_model()
+        return True
+
+    async def _take_part(self) -> bool:
+        """Be a member of the swarm until the peer has finished or has to pause, and return whether it has finished."""
+        parts = self._parts
+        membership = self.members.run(self._find_position, lambda: parts.averager.claims)
+        try:
+            async with background(membership, parts.averager.run(), parts.state_server.run(), self._follow_swarm()):
+                try:
+                    return bool(await run_until(self._gate.closed, self._train_and_finish()))
+                finally:
+                    self._enter(Phase.LEAVING)
+                    for hook in self.pause_hooks:
+                        hook()
+        finally:
+            await run_to_completion(self._leave())
+
+    async def _train_and_finish(self) -> bool:
+        """Return True once this peer has nothing left to do, or False if its weights have become non-finite."""
+        replica = self._parts.replica
+        while True:
+            await self._train()
+            if replica.status.weights == "missing":
+                return False
+            if not replica.status.is_done:  # The peer was asked to train only some of the rounds.
+                return True
+            await self._finish()
+            has_caller = replica.status.has_loop_ended and not replica.is_auxiliary  # which waits for the model
+            if replica.status.is_final and self.config.serve and not has_caller:
+                await self._serve()
+            if replica.status.is_final:
+                return True
+
+    async def _train(self) -> None:
+        """Let the training thread take steps for as long as there are any to take."""
+        replica = self._parts.replica
+
+        def is_over() -> bool:
+            return not replica.status.can_train(self._last_round)
+
+        if is_over():
+            return
+        await self._wait_for_peers()
+        self._enter(Phase.TRAINING)
+        self._parts.ending.record_absence()
+        replica.queue.send("turn", partial(replica.release, self._last_round))
+        try:
+            await self._changed.wait_for(is_over)
+        finally:
+            replica.queue.send("turn", replica.hold)
+
+    async def _finish(self) -> None:
+        """Run the final averaging, and then check whether the organizer has extended the run or rolled it back."""
+        parts = self._parts
+
+        def validate(cancelled: Callable[[], bool]) -> None:
+            if parts.replica.status.is_final and parts.validator.validate(cancelled=cancelled):
+                parts.checkpoints.keep_if_best(parts.replica.state, force=True)
+
+        self._enter(Phase.FINISHING)
+        parts.sync.retry_donors()
+        await parts.ending.run()
+        await self.members.refresh_amendment()
+        self._apply_amendment()
+        await parts.replica.queue.run(validate)
+
+    async def _serve(self) -> None:
+        """Serve the final model until the run is extended or rolled back."""
+        self._enter(Phase.SERVING)
+        logger.info("the run has finished; serving its model to other peers (press Ctrl-C to stop)")
+        await self._save()
+        with activity(""):
+            await self._changed.wait_for(lambda: not self._parts.replica.status.is_final)
+
+    async def _leave(self) -> None:
+        summary = self._parts.replica.summary
+        # A peer keeps its vote if it only pauses, or has trained until the end and is told to complete the averaging.
+        is_done = summary.is_final or not (self._gate.closed.is_set() or self._parts.replica.status.has_run_ended)
+        await asyncio.gather(self._save(), self.members.withdraw(replace(summary, is_done=is_done)))
+
+    async def _resume(self) -> None:
+        """Replace non-finite weights, wait until the peer is available again, and catch up with the swarm."""
+        if self._parts.replica.status.weights == "missing":
+            self._enter(Phase.SYNCING)
+            await self._parts.recovery.recover()
+        if self._gate.closed.is_set():
+            began_s = runtime.monotonic()
+            await self._gate.run(self._catch_up)
+            self.events.write(Resume(self._round, runtime.monotonic() - began_s))
+
+    # ------------------------------------------------------------------ waits and background tasks
+
+    async def _reach_bootstrap(self) -> None:
+        network = self.members.network
+        if network.is_isolated:
+            logger.warning(describe_isolation(network))
+            logger.info("No bootstrap node is reachable; retrying for %.0f s", BOOTSTRAP_TIMEOUT_S)
+            await self._changed.wait_for(lambda: not network.is_isolated, BOOTSTRAP_TIMEOUT_S)
+
+    async def _wait_for_history(self) -> bool:
+        """Wait until a member is online, and return whether its state was adopted.
+
+        A joiner that started from round 0 could outvote the real model together with other joiners. It publishes no
+        record while it waits, so joiners do not take each other for the swarm.
+        """
+        sync = self._parts.sync
+        with activity("waiting for a member to come online"):
+            for attempt in itertools.count(1):
+                sync.check_same_model()
+                if sync.has_met_swarm or self.config.start_over:
+                    break
+                self._enter(Phase.SEARCHING)
+                if attempt == QUIET_ATTEMPTS:
+                    logger.warning(
+                        "waiting for a member that has this run's model; ask one to come online, or start from round 0 "
+                        "with --start-over (in Python, start_over=True)"
+                    )
+                await asyncio.sleep(min(attempt * TICK_S, MAX_POLL_S))
+                await self.members.refresh_amendment()
+                self._apply_amendment()
+                if await self._gate.run(partial(self._catch_up, False)):
+                    return True
+        return False
+
+    async def _wait_for_peers(self) -> None:
+        """Wait until the number of peers that the run requires has joined, or another peer has begun to train."""
+        if not self._count_missing_peers():
+            return
+        self._enter(Phase.WAITING)
+        while missing := self._count_missing_peers():
+            detail = f"waiting for {counted(missing, 'more peer')}; to start immediately, restart with --peers 1"
+            self.events.write(Alarm("waiting", True, detail))
+            with activity(detail):
+                while self._count_missing_peers() == missing:
+                    await self._changed.wait()
+                    await self.members.refresh()
+        self.events.write(Alarm("waiting", False, "training begins"))
+
+    async def _watch(self) -> None:
+        """Check the home, the user's limits and the peer's health.
+
+        Raises:
+            ConfigError: If the home has been removed or moved.
+        """
+        counted_bytes = 0
+        try:
+            while True:
+                await asyncio.sleep(TICK_S)
+                if self.home.lost:
+                    raise self.home.removed()
+                self.home.renew_lock()
+                new_bytes = self.members.network.transferred_bytes - counted_bytes
+                counted_bytes += new_bytes
+                if self._availability.count_traffic(new_bytes):
+                    await asyncio.to_thread(self._availability.save_traffic)
+                self._gate.update()
+                self._health.check(self.phase, self.components, TICK_S)
+                if self.phase in (Phase.STARTING, Phase.WAITING):  # The network does not announce new connections.
+                    self._changed.notify()
+        finally:
+            self._availability.save_traffic()
+
+    async def _follow_amendments(self) -> None:
+        await self.members.amendments.follow(self.members.network, lambda: self.members.live, self._apply_amendment)
+
+    async def _watch_for_duplicates(self) -> None:
+        if is_organizer(self.home, self.run) and not self._access.is_invitation_only:
+            await watch_for_duplicates(self.members, self.run.definition_id)
+
+    async def _follow_swarm(self) -> None:
+        """After each change, resolve conflicts over data shards and check whether other peers have a better state."""
+        parts = self._parts
+        queue = parts.replica.queue
+        shard_changes = 0
+        while True:
+            turns = queue.turns
+            await self._changed.wait()
+            await asyncio.sleep(TICK_S)  # Rounds may be much shorter.
+            if shard_changes < MAX_SHARD_CHANGES and (shard := self._find_better_shard()) is not None:
+                shard_changes += 1
+                queue.send("shard", partial(parts.replica.set_shard, shard))
+            await self._check_start()
+            revision = parts.replica.status.revision
+            # A state that is downloaded during a pause of the training loop would be outdated before it could be
+            # loaded. The model of peers that are done is the exception, and its donors are about to leave.
+            is_responsive = queue.is_idle or queue.turns != turns
+            if is_responsive:
+                await parts.rollback.follow(self.members.amendment.rollback)
+            if not parts.ending.is_confirmed:
+                await parts.sync.poll(Stage.TRAINING if is_responsive else Stage.DONE)
+            if parts.replica.status.revision != revision:
+                parts.averager.matchmaker.retry_partners()
+
+    async def _check_start(self) -> None:
+        """Make sure that the signed start allows the progress of the organizer's peer, and of those just ahead."""
+        own = self._parts.replica.summary
+        ahead = replace(own, round=own.round + self.run.exchange.max_lag + 1)
+        if not self.members.is_possible(ahead) and is_organizer(self.home, self.run):
+            needed_s = self.run.min_seconds(self.members.amendment, ahead.round, ahead.tokens)
+            with suppress(ConfigError):  # The disk may be full.
+                await asyncio.to_thread(correct_start, self.home, self.run, self.members.now() - 2 * needed_s)
+
+    # ------------------------------------------------------------------ blocking calls from outside the event loop
+
+    @property
+    def has_left(self) -> bool:
+        """Whether the peer has left the swarm. Once it has left, further training steps are ignored."""
+        return self._is_closing or self._stopped.done()
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the peer is about to pause or stop, so that long jobs should be cancelled."""
+        return self.stopping.is_set() or self._gate.closed.is_set()
+
+    @property
+    def verdict(self) -> Verdict:
+        """The verdict if the peer were to leave now."""
+        if self.components is None:
+            return Verdict(Outcome.UNFINISHED, "this peer left before training began")
+        return self.components.ending.verdict
+
+    @property
+    def link(self) -> JoinLink:
+        """The join link with the addresses of this peer and its bootstrap node, and with the secret if it is shared."""
+        auxiliaries = self._access.auxiliary_addresses[:1]
+        own = shareable(self.members.network.bootstraps)
+        link = self.run.link().via([*auxiliaries, *self.config.bootstrap[:1], *own])
+        return link if self._may_share_link else replace(link, secret="")
+
+    async def open(self) -> None:
+        """Wait until the peer is available or has stopped, so that the script does not load its model too early."""
+        await self._changed.wait_for(lambda: self.phase is not Phase.PAUSED or self._stopped.done())
+
+    def wait_for_link(self) -> JoinLink:
+        """Return the join link. If the network is about to start, block until this peer's address is known."""
+        if not self._connected.done():
+            self._check_thread()
+            runtime.wait(self._connected)
+        return self.link
+
+    def ask_members(self, ask: Callable[[MemberList], Coroutine[Any, Any, T]]) -> T | None:
+        """Block until `ask` has returned on the event loop, once the network is up. Returns None if the peer stops."""
+        self.wait_for_link()
+        if self._stopped.done():
+            return None
+        return runtime.wait(asyncio.run_coroutine_threadsafe(run_until(self.stopping, ask(self.members)), self._loop))
+
+    def attach(self, validator: Validator) -> Components:
+        """Hand the node the replica that `validator` holds, and block until the replica has its initial state.
+
+        Raises:
+            ConfigError: If a replica is already attached.
+        """
+        if self.components is not None:
+            raise ConfigError("this swarm already has an optimizer; create a new peer.Swarm for each optimizer")
+        self._check_thread()
+        components = Components(validator, self.members, self.home, self.config, self.events)
+        replica = components.replica
+        replica.listeners.append(partial(self._call_soon, self._changed.notify))
+        self._availability.watch_gpu(str(replica.device))
+        with self._attaching:
+            if self._is_closing:
+                return components
+            self.components = components
+        self._call_soon(partial(self._requests.attach, components))
+        self._call_soon(self._changed.notify)
+        self.wait_for_turn()
+        was_stopped_early = self._stopped.done() and not (self._is_closing or replica.revision)
+        if was_stopped_early and (loaded := checkpoint.load(self.home.path, self.run.run_id)):
+            replica.load_state(loaded.state)  # The script may export the model.
+        return components
+
+    def wait_for_turn(self) -> None:
+        """Run the node's commands until this peer may take a step or has left. Re-raises the node's exception."""
+        if not self._is_closing:
+            replica = self._parts.replica
+            replica.queue.serve_until(lambda: replica.may_step or self.has_left)
+        if self._stopped.done() and not self._is_closing:
+            self._stopped.result()
+
+    def finish(self, timeout_s: float | None = None) -> None:
+        """End training, and block until the peer has left, which it does after `timeout_s` seconds at the latest."""
+        if self.components is not None and not self.has_left:
+            self._check_thread()
+            if timeout_s is not None:
+                self._call_soon(partial(self._loop.call_later, timeout_s, self.stopping.set))
+            self.components.replica.end_loop()
+            self.wait_for_turn()
+
+    def stop(self) -> None:
+        """Ask the peer to leave the swarm. This method can be called from any thread."""
+        self._call_soon(self.stopping.set)
+
+    def close(self, error: BaseException | None) -> None:
+        """Leave the swarm, save a checkpoint, and log the stop event.
+
+        If `error` is None, the node's exception is re-raised here.
+        """
+        with self._attaching:
+            self._is_closing = True
+        self.stop()
+        if (components := self.components) is not None:
+            queue = components.replica.queue
+            queue.wake()
+            try:
+                queue.serve_until(self._stopped.done)
+                with queue.owner:  # Another thread may still be staging a checkpoint.
+                    # Drain the queue so that no job from a cancelled caller runs after the home directory is unlocked.
+                    queue.serve()
+                    components.checkpoints.flush()
+            finally:
+                components.checkpoints.close()
+        with suppress(Exception):
+            runtime.wait(self._stopped)
+        if (failure := self._stopped.exception() or (error if isinstance(error, Exception) else None)) is not None:
+            detail = str(failure) if isinstance(failure, PeerError) else repr(failure)
+            self.end = Stop(self._round, "error", detail, self._is_saved, self.verdict.outcome.value)
+        assert self.end is not None
+        self.events.write(self.end)
+        if error is None:
+            self._stopped.result()
+
+    def log_round(self, stats: RoundStats) -> None:
+        """Log the round that the replica has just completed. Call this method on the training thread."""
+        replica = self._parts.replica
+        averager = self._parts.averager
+        members = self.members
+        info = self.info
+        losses = [member.claims.loss for member in members.live if member.claims.loss is not None]
+        event = Round(
+            round=replica.clock.round,
+            rounds=replica.clock.expected_rounds,
+            peers=members.count,
+            others_loss=median(losses) if losses else None,
+            stall_s=averager.take_stall_s(),
+            gain=replica.outer.gain,
+            lr_scale=replica.outer.swarm_lr_scale,
+            max_step_scale=replica.outer.max_step_scale,
+            target_divergence=replica.outer.target_divergence,
+            sweep_s=replica.sweep_s if members.count and replica.sweep_s < math.inf else None,
+            sent_bits_per_s=8 * averager.take_sent_bytes() / max(stats.seconds, 1e-6),
+            allowance_bits_per_s=averager.pacer.allowance,
+            work_share=replica.work_share,
+            swarm_tokens=replica.state.tokens,
+            epoch=info.epoch(replica.state.tokens),
+            micro_batch=info.micro_batch,
+            data_wait_s=info.data_wait_s,
+            bad_rows=info.bad_rows,
+            relayed_bytes=members.network.relayed_bytes,
+            **(asdict(forecast) if (forecast := replica.forecast) else {}),
+            **asdict(stats),
+            **asdict(averager.counts),
+        )
+        self.events.write(event)
+        info.data_wait_s = 0.0
+
+    def _check_thread(self) -> None:
+        if runtime.current().thread_id() == self._loop_thread:
+            raise ConfigError("this would block the swarm's event loop; train in a thread, or use a plain `with`")
+
+    def _call_soon(self, function: Callable[[], object]) -> None:
+        """Schedule a function on the event loop from any thread. Nothing happens if the loop has been closed."""
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(function)
+
+    # ------------------------------------------------------------------ the replica
+
+    @property
+    def _parts(self) -> Components:
+        assert self.components is not None
+        return self.components
+
+    @property
+    def _round(self) -> int:
+        return 0 if self.components is None else self.components.replica.status.round
+
+    async def _save(self) -> None:
+        """Save a checkpoint, wait until it is on disk, and release cached memory."""
+        parts = self._parts
+
+        def save(_: object) -> bool:
+            if parts.replica.weights_status != "trained":
+                parts.checkpoints.flush()
+                return True
+            state = parts.replica.capture()
+            is_saved = parts.checkpoints.save(state if all_finite(state.weights) else reset_to_anchor(state))
+            if parts.replica.device.type == "cuda":
+                torch.cuda.empty_cache()
+            release_freed_memory()
+            return is_saved
+
+        was_saved = self._is_saved
+        self._is_saved = await parts.replica.queue.run(save)
+        if was_saved and not self._is_saved:
+            logger.warning("left the swarm without saving; progress since the last checkpoint will be lost on exit")
+
+    def _apply_amendment(self) -> None:
+        """Send the latest amendment to the replica, and log an event if anything has changed."""
+        previous = self._amendment
+        self._amendment = amendment = self.members.amendment
+        if replace(previous, version=amendment.version, start_s=amendment.start_s) != amendment:
+            replica = self._parts.replica
+            replica.queue.send("amendment", partial(replica.amend, amendment))
+            self._parts.averager.abandon_refused()
+            self.members.network.add_bootstraps(amendment.access.auxiliary_addresses)
+            if self._start is None and amendment == Amendment(
+                amendment.version, amendment.access, start_s=amendment.start_s
+            ):
+                return  # Every new run has such an amendment.
+            rounds = self.run.expected_rounds(amendment, replica.status.round, replica.status.tokens)
+            detail = amendment.describe(self.run.rounds, self.run.tokens)
+            self.events.write(Amended(amendment.version, rounds, detail, self._shared_link))
+
+    def _find_better_shard(self) -> int | None:
+        """Return a free shard if this peer has to yield its own, provided that all peers are known or most are free."""
+        members = self.members
+        if not (members.knows_all or 2 * members.count < self.run.shards):
+            return None
+        shards = {member.peer_id: member.shard for member in members.trainers}
+        return resolve_conflict(members.peer_id, self._parts.replica.status.shard, self.run.shards, shards)
+
+    # ------------------------------------------------------------------ what other peers see
+
+    def _find_position(self) -> tuple[int, int]:
+        status = self._parts.replica.status
+        return status.round, status.shard
+
+    def _count_missing_peers(self) -> int:
+        status = self._parts.replica.status
+        has_begun = status.tokens or status.is_done or any(each.summary.tokens for each in self.members.live)
+        if has_begun or self._parts.replica.is_auxiliary:
+            return 0
+        return max(0, (self.config.peers or self.run.peers or 1) - 1 - self.members.count)
+
+    def _check_available(self) -> Refusal | None:
+        """Return a `Refusal` if this peer is currently excluded by the user's settings or by the access list."""
+        refusal = self._availability.check(runtime.local_time())
+        if refusal is not None or not self.members.amendments.refreshed:
+            return refusal
+        # An older access list might admit peers that the organizer has since excluded.
+        if self._has_invitation and self.members.peer_id not in self._access.invited:
+            return Refusal("uninvited", "no peer knows of this invitation yet; ask the organizer to start a peer")
+        return self.members.check_access(self.members.peer_id)
+
+    async def _check_invitation_only(self) -> None:
+        """Raise `ConfigError` if the run is not invitation-only."""
+        await self._gate.wait()  # until an invited peer has an access list that is as recent as its invitation
+        if not self._access.is_invitation_only:
+            raise ConfigError("the run is not invitation-only; the organizer can run: peer run amend --invitation-only")
+
+    @property
+    def _access(self) -> AccessList:
+        return self.members.amendment.access
+
+    @property
+    def _has_invitation(self) -> bool:
+        return self.home.invited.exists()
+
+    @property
+    def _may_share_link(self) -> bool:
+        is_invited = self.members.peer_id in self._access.invited and not is_organizer(self.home, self.run)
+        return not (self._access.is_invitation_only or self._has_invitation or is_invited)
+
+    @property
+    def _shared_link(self) -> str:
+        return str(self.link) if self._may_share_link else ""
+
+    def _check_active(self) -> Refusal | None:
+        """Return None if this peer is active, or a `Refusal` to send to other peers if it is not."""
+        if self.phase.is_active:
+            return None
+        if (refusal := self._gate.refusal) is not None:
+            return Refusal(refusal.reason, "this peer has left the swarm temporarily; try another peer")
+        if self.phase is Phase.LEAVING:
+            return Refusal("stopping", "this peer is leaving the swarm; try another peer")
+        return Refusal("starting", "this peer is not ready yet; try another peer")
+
+    # ------------------------------------------------------------------ what the user sees
+
+    def _enter(self, phase: Phase) -> None:
+        self.phase = phase
+        logger.debug("entering the phase '%s'", phase)
+        self._health.check(phase, self.components)
+        self._changed.notify()
+
+    def _report_pause(self, why: Refusal | None) -> None:
+        self.members.network.set_paused(why is not None)
+        if why is not None:
+            self._enter(Phase.PAUSED)
+            self.events.write(Pause(self._round, why.reason, why.detail))
+        elif self.components is not None:
+            self._enter(Phase.SYNCING)
+
+    def _announce_start(self, how: str) -> None:
+        """Log the `start` event, and then how other peers can reach this one."""
+        network = self.members.network
+        config = self.config
+        if how == "fresh-alone" and config.bootstrap and not is_organizer(self.home, self.run):
+            logger.warning(
+                "no other peers are online for this run, so training starts at round 0. If the run has already been "
+                "trained, this peer will load the existing model when another peer reconnects."
+            )
+        replica = self._parts.replica
+        self._start = Start(
+            peer_id=self.members.peer_id,
+            run_id=self.run.run_id,
+            name=self.run.name,
+            model=self.info.model,
+            parameters=self.info.parameters,
+            device=str(replica.device),
+            dtype=self.info.dtype,
+            processes=self.info.processes,
+            unit=self.run.unit,
+            round=replica.status.round,
+            rounds=replica.status.expected_rounds,
+            how=how,
+            addresses=tuple(map(location_of, network.addresses)),
+            bootstraps=network.bootstraps,
+            link=self._shared_link,
+            pid=os.getpid(),
+            version=__version__,
+            max_upload=config.max_upload,
+            max_download=config.max_download,
+            quota=config.quota,
+            is_auxiliary=replica.is_auxiliary,
+        )
+        self.events.write(self._start)
+        self._health.check_network()
+        self._announce_link()
+
+    def _announce_link(self) -> None:
+        """Log the join command, unless other peers can use the link that this peer has used."""
+        is_isolated = self.members.network.is_isolated
+        link = self.link
+        if self._access.is_invitation_only and is_organizer(self.home, self.run):
+            logger.info("this run is invitation-only; get a link with: peer run invite NAME%s", self.home.option)
+        elif self._may_share_link and (self.config.link is None or is_isolated):
+            if is_isolated:
+                logger.info("No bootstrap node is reachable (still retrying), so this peer starts its own swarm")
+            if self.members.network.bootstraps:
+                logger.info("the join link %s", describe_scope(link.bootstraps))
+            logger.info("other peers can join with:\n  %s", self.info.join_command.format(link))
+
+    def _describe_end(self, is_finished: bool) -> Stop:
+        verdict = self.verdict
+        if self._start is None:
+            if verdict.is_one_model:
+                detail = f"all {self._round} rounds were already completed"
+                return Stop(self._round, "finished", detail, self._is_saved, verdict.outcome.value)
+            return Stop(self._round, "signal", "stopped before training began", self._is_saved, verdict.outcome.value)
+        status = self._parts.replica.status
+        if status.is_done and not status.is_final:
+            logger.warning("%s", verdict.detail)
+        detail = f"at round {status.round}" + (f" of {status.expected_rounds}" if status.expected_rounds else "")
+        if not self._is_saved:
+            detail += f", which could not be saved; {self._parts.checkpoints.fallback}"
+        reason = "finished" if is_finished or status.is_final else "signal"
+        return Stop(status.round, reason, detail, self._is_saved, verdict.outcome.value)

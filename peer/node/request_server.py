@@ -1,0 +1,112 @@
+"""Authorize incoming streams and dispatch each one based on its first message."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from peer.errors import ProtocolError, Refusal, Unreachable
+from peer.membership.member_list import MemberList
+from peer.net.base import IncomingStream, refuse, wait_for_event
+from peer.net.limits import FIRST_MESSAGE_TIMEOUT_S, MAX_AUXILIARY_STREAMS, MAX_SILENT_STREAMS, ConnectionLimiter
+from peer.net.wire.peer_pb2 import Message
+from peer.node.components import Components
+from peer.run.definition import Run
+from peer.statesync.run_config import RunConfigServer
+from peer.system import runtime
+from peer.system.error_alarm import ErrorAlarm
+from peer.system.event_log import EventLog
+
+
+class RequestServer:
+    """Serves requests from other peers.
+
+    Args:
+        run: The definition of the run.
+        members: Provides the access list and the amendments.
+        events: Receives an alarm if a request fails unexpectedly.
+        check_active: Function that returns a `Refusal` while this peer is inactive.
+    """
+
+    def __init__(
+        self, run: Run, members: MemberList, events: EventLog, check_active: Callable[[], Refusal | None]
+    ) -> None:
+        self._run = run
+        self._members = members
+        self._check_active = check_active
+        self._run_config = RunConfigServer(run)
+        self._limiter = ConnectionLimiter()
+        self._silent: list[asyncio.Timeout] = []  # of the streams that have sent nothing yet, oldest first
+        self._errors = ErrorAlarm(events)
+        self._components: Components | None = None
+        self._attached = asyncio.Event()
+
+    def attach(self, components: Components) -> None:
+        """Begin to answer requests. Until then, callers wait for up to `FIRST_MESSAGE_TIMEOUT_S`."""
+        self._components = components
+        if components.replica.is_auxiliary:
+            self._limiter = ConnectionLimiter(MAX_AUXILIARY_STREAMS)
+        self._attached.set()
+
+    async def serve(self, stream: IncomingStream) -> None:
+        """Serve one stream, subject to the connection limits. Only a stream with a valid ticket takes a slot."""
+        if not await wait_for_event(self._attached, FIRST_MESSAGE_TIMEOUT_S) or self._components is None:
+            return
+        try:
+            if (message := await self._receive_first(stream)) is None:
+                return
+            refusal = self._run.check_ticket(stream.peer_id, message.ticket)
+            if refusal := refusal or self._limiter.enter(stream.peer_id, runtime.monotonic()):
+                await refuse(stream, refusal)
+                return
+            try:
+                await self._answer(stream, message, self._components)
+            finally:
+                self._limiter.leave(stream.peer_id)
+        except (Unreachable, ProtocolError):
+            pass  # The caller has left or has broken the rules.
+        except Exception as error:  # noqa: BLE001  see `ErrorAlarm`
+            self._errors.report("a request from another peer", error)
+
+    async def _receive_first(self, stream: IncomingStream) -> Message | None:
+        """Return the message that carries the ticket, or None if newer streams have displaced this one.
+
+        A member sends it at once, so streams that stay silent cannot keep a member out, however many there are.
+        """
+        if len(self._silent) >= MAX_SILENT_STREAMS:
+            self._silent.pop(0).reschedule(0.0)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as deadline:
+                self._silent.append(deadline)
+                try:
+                    return await stream.receive(FIRST_MESSAGE_TIMEOUT_S)
+                finally:
+                    with suppress(ValueError):
+                        self._silent.remove(deadline)
+        return None
+
+    async def _answer(self, stream: IncomingStream, message: Message, components: Components) -> None:
+        inactive = self._check_active()
+        if message.HasField("amendment_request"):
+            # A caller that this peer's access list excludes may bring a newer list, or has to learn why it is excluded.
+            await self._members.amendments.serve(stream, message.amendment_request)
+        elif (refusal := self._members.check_access(stream.peer_id)) is not None:
+            await refuse(stream, refusal)
+        elif message.HasField("run_request") and (inactive is None or inactive.reason == "starting"):
+            await self._run_config.serve(stream, message.run_request)
+        elif message.HasField("inquiry"):
+            # Answer inquiries even while inactive, because the partner is waiting for the outcome of an exchange.
+            await components.averager.answer_inquiry(stream, message.inquiry)
+        elif inactive is not None:
+            await refuse(stream, inactive)
+        elif message.HasField("offer"):
+            await components.averager.answer_offer(stream, message.offer)
+        elif message.HasField("summary_request"):
+            await components.state_server.serve_summary(stream)
+        elif message.HasField("witness_request"):
+            await components.state_server.serve_witness(stream, message.witness_request)
+        elif message.HasField("state_request"):
+            await components.state_server.serve(stream, message.state_request)
+        else:
+            await refuse(stream, Refusal("malformed", "a stream must begin with an offer or a request"))

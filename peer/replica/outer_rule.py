@@ -1,0 +1,212 @@
+"""The rule for the step size of a swarm. `peer.replica.outer_step` explains the gain A and the lag T.
+
+`adapt` chooses A, T and a factor f on the inner learning rate:
+
+* **Every step moves the swarm's mean equally far.** Let v be a peer's speed relative to the fastest peer. Its work
+  weight is √v and its learning rate is multiplied by 1 / √v, so their product is the same for all peers, and so is the
+  noise that each peer adds per second.
+* **The step size follows the measured divergence** (consensus control; Kong et al., arXiv:2102.04828). A swarm can take
+  steps that are f A times as large as those of one peer. The factor f drives the peers apart, and the gain A delays
+  their response to the gradient. A feedback loop therefore makes f as large as the divergence allows.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import fmean
+
+from peer.run.definition import OuterConfig
+
+SWEEPS_PER_LAG = 5.0
+"""The automatic lag, in sweeps. With a shorter lag, the momentum would hold a peer's own noise and overshoot deltas."""
+
+LAGS_PER_RUN = 40
+MAX_IDLE_LAG_ROUNDS = 5.0
+"""A peer that does not exchange has a lag of 1/40 of the run, but at most 5 rounds."""
+
+MIN_LAG_STEPS = 8.0
+OUTER_STEPS_PER_LAG = 6
+
+SETTLING_SHARE = 0.1
+"""Maximum fraction of the run that the momentum may take to build up. Its time constant is gain × lag."""
+
+MIN_GAIN_EXPONENT = 0.25
+"""The gain provides at least this power of the factor by which a swarm's steps grow."""
+
+DIVERGENCE_PER_GAIN = 0.018
+MAX_DIVERGENCE = 0.2
+"""The target divergence is proportional to the gain, and rises to `MAX_DIVERGENCE` once the gain is at its limit."""
+
+RESPONSE_PER_SWEEP = 0.25
+MIN_ERROR, MAX_ERROR = 0.25, 2.0
+"""In each sweep, f is multiplied by this power of target / divergence. The ratio is limited to this range."""
+
+MAX_SHORT_RUN_DECAY = 4.0
+"""Largest factor by which the weight decay grows in a run that is shorter than the one it was tuned for."""
+
+
+@dataclass(frozen=True)
+class SwarmSpeeds:
+    """What the rule needs to know about the speeds v of all peers, relative to the fastest one.
+
+    The defaults describe a peer that is alone.
+
+    Attributes:
+        total: Σ v, which is the number of peers if they are equally fast.
+        total_weight: Σ √v.
+        slowdown: Duration of this peer's steps divided by that of the fastest peer's steps, but at least 1.
+    """
+
+    total: float = 1.0
+    total_weight: float = 1.0
+    slowdown: float = 1.0
+
+    @classmethod
+    def of(cls, own: float, sample: Sequence[float], peers: int, batch_ratio: float = 1.0) -> SwarmSpeeds:
+        """Summarize a swarm.
+
+        Args:
+            own: This peer's speed, in work per second.
+            sample: The speeds of a random sample of the other peers.
+            peers: Number of other peers.
+            batch_ratio: This peer's work per step, divided by that of a typical peer. A peer that is slow because its
+                batches are small takes no fewer steps than the others, and must not take larger ones.
+        """
+        if not own or not sample:
+            return cls()
+        fastest = max(own, *sample)
+        total = (own + peers * fmean(sample)) / fastest
+        total_weight = (math.sqrt(own) + peers * fmean(map(math.sqrt, sample))) / math.sqrt(fastest)
+        return cls(max(1.0, total), max(1.0, total_weight), max(1.0, min(1.0, batch_ratio) * fastest / own))
+
+    @property
+    def growth(self) -> float:
+        """The factor by which the swarm's steps may exceed those of one peer. It is n^¾ for n equal peers."""
+        return max(1.0, float(self.total_weight / self.total**0.25))
+
+
+@dataclass(frozen=True)
+class Conditions:
+    """The inputs of `adapt`. Durations are measured in this peer's inner steps.
+
+    Attributes:
+        speeds: The speeds of the peers whose work reaches this peer.
+        sweep_steps: Time in which this peer exchanges the whole model once. Infinite if it does not exchange.
+        round_steps: Length of a round.
+        run_steps: Length of the run.
+        inner_momentum: Momentum factor (or β₁) of the inner optimizer.
+        divergence: The median divergence from recent partners, or None if it has not been measured.
+        step_work: Amount of data in one step, in `Run.unit`.
+    """
+
+    speeds: SwarmSpeeds
+    sweep_steps: float
+    round_steps: float
+    run_steps: float
+    inner_momentum: float = 0.0
+    divergence: float | None = None
+    step_work: float = 1.0
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other peer's work reaches this peer."""
+        return self.sweep_steps == math.inf or self.speeds.growth == 1
+
+
+@dataclass(frozen=True)
+class OuterSettings:
+    """The values that are currently in effect.
+
+    Attributes:
+        gain: The factor A by which a steady movement of the weights is multiplied.
+        lag_steps: The time constant T of the anchor, in inner steps.
+        lr_scale: Factor applied to this peer's inner learning rate.
+        decay_scale: Factor applied to the inner optimizer's weight decay.
+        speed_scale: Factor applied to this peer's speed when its work weight is computed. A peer receives deltas only
+            between its steps, so with fewer than `OUTER_STEPS_PER_LAG` steps per lag, its weights are outdated.
+        swarm_lr_scale: The factor f, which is `lr_scale` without the compensation for a slow peer.
+        max_step_scale: The value of f A when the divergence does not hold it down.
+        target_divergence: The divergence above which f falls, and below which it rises.
+    """
+
+    gain: float = 1.0
+    lag_steps: float = MIN_LAG_STEPS
+    lr_scale: float = 1.0
+    decay_scale: float = 1.0
+    speed_scale: float = 1.0
+    swarm_lr_scale: float = 1.0
+    max_step_scale: float = 1.0
+    target_divergence: float = MAX_DIVERGENCE
+
+
+def adapt(config: OuterConfig, previous: OuterSettings, conditions: Conditions) -> OuterSettings:
+    """Return the settings for the next inner step, given those of the previous one.
+
+    See "The rule" in docs/algorithms.md for the derivation and the measurements.
+    """
+    speeds = SwarmSpeeds() if conditions.is_alone else conditions.speeds
+    lag_steps = _lag_steps(config, conditions)
+    min_gain, max_gain = _gain_range(config, speeds, conditions.run_steps / lag_steps)
+    max_scale = min(config.max_lr_scale, max(1.0, speeds.growth / min_gain))
+    # With the lowest scale, the swarm's mean moves as far as one peer would alone.
+    scale = 1.0 if conditions.is_alone else _clamp(_follow_divergence(previous, conditions), 1 / max_gain, max_scale)
+    gain = _clamp(speeds.growth / scale, min_gain, max_gain)
+    max_step_scale = max(min_gain, min(speeds.growth, max_scale * max_gain))
+    # The weight decay is multiplied by f A too, but should only grow with the square root of the swarm's work.
+    size_decay = min(1.0, math.sqrt(speeds.total) / min(speeds.growth, max_step_scale))
+    return OuterSettings(
+        gain=gain,
+        lag_steps=lag_steps,
+        lr_scale=min(config.max_lr_scale, scale * math.sqrt(speeds.slowdown)),
+        decay_scale=size_decay * _length_decay(config, conditions),
+        speed_scale=min(1.0, _idle_lag_steps(conditions) / OUTER_STEPS_PER_LAG),
+        swarm_lr_scale=scale,
+        max_step_scale=max_step_scale,
+        target_divergence=min(MAX_DIVERGENCE, DIVERGENCE_PER_GAIN * gain) if gain < max_gain else MAX_DIVERGENCE,
+    )
+
+
+def _gain_range(config: OuterConfig, speeds: SwarmSpeeds, lags_per_run: float) -> tuple[float, float]:
+    if config.gain != "auto":
+        return config.gain, config.gain
+    max_gain = _clamp(SETTLING_SHARE * lags_per_run, 1.0, speeds.growth)
+    # Slow peers already have a higher learning rate, so the growth that they add comes from the gain alone.
+    unequal = speeds.total_weight / speeds.total
+    return min(max_gain, unequal * (speeds.growth / unequal) ** MIN_GAIN_EXPONENT), max_gain
+
+
+def _lag_steps(config: OuterConfig, conditions: Conditions) -> float:
+    if config.lag_rounds != "auto":
+        return max(1.0, config.lag_rounds * conditions.round_steps)
+    wanted = _idle_lag_steps(conditions) if conditions.is_alone else SWEEPS_PER_LAG * conditions.sweep_steps
+    # The outer step amplifies fast oscillations, and an inner momentum of β damps them by only 1 − β. With less
+    # than 4 / (1 − β) steps, SGD would diverge at a learning rate that is stable on one peer.
+    shortest = max(MIN_LAG_STEPS, 4 / (1 - conditions.inner_momentum))
+    return max(1.0, wanted, shortest / conditions.speeds.slowdown)
+
+
+def _length_decay(config: OuterConfig, conditions: Conditions) -> float:
+    """Return the factor with which the total decay of a run grows with the square root of its length."""
+    fastest_work = conditions.run_steps * conditions.speeds.slowdown * conditions.step_work
+    if not (config.weight_decay_tokens and fastest_work):
+        return 1.0
+    return min(MAX_SHORT_RUN_DECAY, math.sqrt(config.weight_decay_tokens / fastest_work))
+
+
+def _follow_divergence(previous: OuterSettings, conditions: Conditions) -> float:
+    """Return f after one more inner step. This is an integral controller on the logarithm of the divergence."""
+    if conditions.divergence is None:
+        return previous.swarm_lr_scale
+    error = previous.target_divergence / conditions.divergence if conditions.divergence else math.inf
+    response = RESPONSE_PER_SWEEP / max(1.0, conditions.sweep_steps)  # A peer mixes at most once per step.
+    return float(previous.swarm_lr_scale * _clamp(error, MIN_ERROR, MAX_ERROR) ** response)
+
+
+def _idle_lag_steps(conditions: Conditions) -> float:
+    return min(conditions.run_steps / LAGS_PER_RUN, MAX_IDLE_LAG_ROUNDS * conditions.round_steps)
+
+
+def _clamp(value: float, low: float, high: float) -> float:
+    return min(max(value, low), high)

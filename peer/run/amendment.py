@@ -1,0 +1,169 @@
+"""Amendments, which record the changes that a run's organizer has made since signing the manifest.
+
+Amendments are cumulative, so only the newest version is needed. An amendment does not change the run id, so the join
+link remains valid.
+
+An amendment also includes the access list, which controls who may join the run.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import re
+from dataclasses import dataclass, field, replace
+from typing import Annotated
+
+from pydantic import Field, TypeAdapter
+
+from peer.net.records.token_count import MAX_TOKENS
+from peer.net.wire.peer_pb2 import AmendmentUpdate
+from peer.run.access import AccessList
+from peer.system.units import quantity
+
+MAX_ROUNDS = 10**9
+UNLIMITED_ROUNDS = 10**7
+"""Value of `rounds` for a run that is limited only by its token budget."""
+
+MIN_LR, MAX_LR = 1e-9, 10.0
+
+_Round = Annotated[int, Field(ge=0, le=MAX_ROUNDS)]
+
+
+@dataclass(frozen=True)
+class Rollback:
+    """An instruction to resume from one of the organizer's checkpoints.
+
+    Attributes:
+        generation: Version of the amendment that introduced the rollback. This 64-bit value increases with every
+            rollback.
+        round: Round of the checkpoint.
+        sha256: Hash of the checkpoint's weights.
+        donor: Id of the peer that serves the checkpoint, or an empty string if it is unknown.
+    """
+
+    generation: Annotated[int, Field(ge=1, lt=2**63)]
+    round: _Round
+    sha256: Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
+    donor: Annotated[str, Field(max_length=32)] = ""
+
+
+@dataclass(frozen=True)
+class Decay:
+    """A linear learning rate decay that ends a run early.
+
+    The learning rate decreases to the minimum value of the schedule.
+
+    Attributes:
+        start: Round at which the decay begins.
+        end: Round at which the decay is complete and the run ends.
+        factor: Learning rate at `start`, as a fraction of the peak learning rate.
+    """
+
+    start: _Round
+    end: Annotated[int, Field(ge=1, le=MAX_ROUNDS)]
+    factor: Annotated[float, Field(ge=0, le=1)]
+
+
+@dataclass(frozen=True)
+class Amendment:
+    """The organizer's changes to a run. A default-constructed amendment has no effect.
+
+    Attributes:
+        version: Version number, or 0 if no amendment is known. The highest version takes effect.
+        access: The access list.
+        rounds: Total number of rounds. Overrides both `rounds` and the token budget in the manifest. See also
+            `last_round`.
+        lr: Peak learning rate, which overrides the value in the manifest.
+        decay: Optional final learning rate decay, which ends the run early.
+        rollback: The latest rollback.
+        tokens: The new token budget. It applies only if `rounds` is set.
+        start_s: Replaces the time in the run's signature. See `Run.start_s`.
+    """
+
+    version: int = 0
+    access: AccessList = field(default_factory=AccessList)
+    rounds: Annotated[int, Field(ge=1, le=MAX_ROUNDS)] | None = None
+    lr: Annotated[float, Field(ge=MIN_LR, le=MAX_LR)] | None = None
+    decay: Decay | None = None
+    rollback: Rollback | None = None
+    tokens: Annotated[int, Field(ge=1, le=MAX_TOKENS)] | None = None
+    start_s: Annotated[float, Field(allow_inf_nan=False)] | None = None
+
+    @property
+    def generation(self) -> int:
+        """The generation of the latest rollback, or 0 if there is none."""
+        return self.rollback.generation if self.rollback else 0
+
+    def budget(self, manifest_tokens: int | None) -> int | None:
+        """Return the effective token budget, if any."""
+        return self.tokens if self.rounds else manifest_tokens
+
+    def last_round(self, manifest_rounds: int) -> int:
+        """Return the round at which the run will end if its token budget is not exhausted first."""
+        return self.decay.end if self.decay else self.rounds or manifest_rounds
+
+    def to_wire(self) -> AmendmentUpdate:
+        """Return the unsigned protobuf message."""
+        peers = b"".join(sorted(base64.b32decode(peer.upper()) for peer in self.access.blocked))
+        terms = _JSON.dump_json(self, exclude={"version": True, "access": {"blocked"}}, exclude_none=True)
+        return AmendmentUpdate(version=self.version, peers=peers, terms=terms)
+
+    @staticmethod
+    def from_wire(update: AmendmentUpdate) -> Amendment:
+        """Parse an amendment from a protobuf message.
+
+        Raises:
+            ValueError: If the terms of the amendment are malformed or out of bounds.
+        """
+        blocked = frozenset(re.findall(".{32}", base64.b32encode(update.peers).decode().lower()))
+        terms = _JSON.validate_json(update.terms)
+        return replace(terms, version=update.version, access=replace(terms.access, blocked=blocked))
+
+    def describe_end(self, manifest_rounds: int, manifest_tokens: int | None) -> str:
+        """Return a human-readable description of when the run ends."""
+        last, budget = self.last_round(manifest_rounds), self.budget(manifest_tokens)
+        if not budget:
+            return f"ends at round {last}"
+        limit = "" if last == UNLIMITED_ROUNDS else f", or at round {last} if that comes first"
+        return f"ends after {quantity(budget)} tokens across all peers{limit}"
+
+    def describe(self, manifest_rounds: int, manifest_tokens: int | None = None) -> str:
+        """Return a one-line summary of the amendment."""
+        clauses = [self.describe_end(manifest_rounds, manifest_tokens)]
+        if self.lr:
+            clauses.append(f"peak learning rate {self.lr:g}")
+        if self.decay:
+            clauses.append(f"final decay from round {self.decay.start}")
+        if self.rollback:
+            clauses.append(f"rollback to round {self.rollback.round} (weights {self.rollback.sha256[:8]})")
+        return ", ".join([*clauses, *self.access.describe()])
+
+
+_JSON = TypeAdapter(Amendment)
+
+
+def signed_content(run_id: str, update: AmendmentUpdate) -> bytes:
+    """Return the payload that is covered by the signature of an amendment.
+
+    The payload consists of the run id, the version, the hash of the blocked ids, and the terms.
+    """
+    ids = hashlib.sha256(update.peers).digest()
+    return b"peerloom amendment v1\0" + run_id.encode() + update.version.to_bytes(8, "big") + ids + update.terms
+
+
+def next_version(known: int, now_s: float, confirmed: bool) -> int:
+    """Return the version number for a new amendment (normally the Unix time in microseconds).
+
+    Args:
+        known: Version that the new amendment is based on, or 0 if there is none.
+        now_s: Unix time.
+        confirmed: Whether another peer has confirmed that `known` is current. If False, the new version is only
+            slightly greater than `known`. This prevents an amendment that is based on a stale copy from overriding
+            later amendments.
+    """
+    now_us = int(now_s * 1e6)
+    if confirmed or not known:
+        return max(known + 1, now_us)
+    # The offset makes it unlikely that two copies of the same home directory choose the same version.
+    return known + 1 + now_us % 10_000

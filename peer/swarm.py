@@ -1,0 +1,421 @@
+"""The public `Swarm` class, which sets up the home directory and networking and runs a `Node` in the background."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Self
+
+from peer.errors import ConfigError, PeerError
+from peer.events import EventRecord, Stop, TaskInfo
+from peer.net.base import Network
+from peer.net.client import ClientOptions, connect
+from peer.net.dht import KNOWN_FILE
+from peer.net.join_link import JoinLink
+from peer.net.network import InternetNetwork
+from peer.node.config import SwarmConfig
+from peer.node.node import Node
+from peer.run.definition import Run
+from peer.run.organizer import is_organizer, require_invitations, start_or_resume
+from peer.statesync.run_config import fetch_run_config
+from peer.system import runtime
+from peer.system.cpu import use_one_executor_thread
+from peer.system.event_log import EventLog
+from peer.system.home import Home
+from peer.system.progress import heartbeat
+from peer.system.runtime import run_in_thread
+from peer.system.signals import defer_interrupt, delay_termination
+from peer.system.tasks import run_until
+from peer.system.units import counted
+
+EXIT_TIMEOUT_S = 15.0
+"""Time for the final averaging of a script that exits without `Optimizer.finish`.
+
+It is short, because the script may have failed: an exit hook cannot tell ``sys.exit(1)`` from a normal end.
+"""
+
+_OPEN: dict[Swarm, int] = {}
+"""The swarms that are open outside of a ``with`` block, and the id of the process that has opened each."""
+
+logger = logging.getLogger(__name__)
+
+
+class Swarm:
+    """Connects this process to the other peers of a run.
+
+    The swarm handles peer discovery, NAT traversal, averaging, state downloads and checkpoints.
+
+    Pass the swarm to one `Optimizer`, which opens it, and call `Optimizer.finish` after the training loop.
+    Alternatively, use the swarm as a context manager. If the block trains and exits without an exception or a call to
+    `stop`, it ends like `Optimizer.finish`. A checkpoint is always saved, even after an exception or Ctrl-C. On
+    SIGTERM, and when its terminal is closed, the peer saves and leaves before the signal takes effect.
+
+    Networking runs in a background thread, which also works in notebooks. An ``async with`` statement runs it on the
+    current event loop instead. The optimizer must then be created, used and finished in another thread.
+
+    Args:
+        run: The definition of a run to start, or the join link of a run to join.
+        home: Folder for this peer's key, checkpoints and event log. Use a separate folder for each peer and each run.
+        organize: Whether `home` becomes the organizer of a new run, which lets it amend the run, roll it back and block
+            peers. Other peers then need the join link. If False, the run has no organizer, and all peers that pass the
+            same definition train together.
+        config: A complete configuration to use instead of individual `settings`.
+        on_event: Callback that receives each record of the event log. It may be called from any thread, and must not
+            block or raise exceptions. By default, rounds and alarms are logged to the "peer" logger.
+        network: A custom network implementation, intended for testing.
+        **settings: Fields of `SwarmConfig`, such as ``max_upload="20Mbit"``.
+
+    Attributes:
+        info: Optional task details that are shown by `peer status`. The training loop may update them.
+
+    Raises:
+        PeerError: If a setting is invalid, or if the home directory is in use or belongs to another run. The directory
+            is checked when the swarm is opened.
+
+    Example:
+        ```python
+        run = peer.Run("my-net", rounds=1000, round_seconds=60)
+        with peer.Swarm(run, home="~/my-net", max_upload="20Mbit") as swarm:
+            opt = peer.Optimizer(swarm, model, torch.optim.AdamW(model.parameters()))
+            print(swarm.link)  # other peers pass this link instead of `run`
+        ```
+    """
+
+    def __init__(
+        self,
+        run: Run | str,
+        home: str | os.PathLike[str] | Home,
+        *,
+        organize: bool = True,
+        config: SwarmConfig | None = None,
+        on_event: Callable[[EventRecord], None] | None = None,
+        network: Network | None = None,
+        **settings: Any,
+    ) -> None:
+        if config is not None and settings:
+            raise ConfigError("pass either config or individual settings, but not both")
+        self._config = config or SwarmConfig.of(settings)
+        self._run = run.check() if isinstance(run, Run) else JoinLink.parse(str(run))
+        if isinstance(link := self._run, JoinLink):
+            self._config = replace(self._config, link=link, bootstrap=(*self._config.bootstrap, *link.bootstraps))
+        self._home = home if isinstance(home, Home) else Home(os.path.abspath(Home(os.fspath(home)).path))
+        self._on_event, self._network = on_event or _log_event, network
+        self._node: Node | None = None
+        self._resources = ExitStack()
+        self._organize = organize
+        self._is_stopped = False
+        self._background: ExitStack | None = None
+        self._is_scoped = False
+        self._opened_by: int | None = None  # a thread id
+        self._closing = threading.RLock()
+        self._stop_fetching: Callable[[], object] = lambda: None
+        self.info = TaskInfo()
+
+    @property
+    def run(self) -> Run:
+        """The run's definition, which is downloaded if the swarm was created from a join link."""
+        return self.node.run
+
+    @property
+    def link(self) -> str:
+        """The link that other peers use to join this run. The link can be used once the optimizer has been created.
+
+        It admits whoever has it. In an invitation-only run, and on an invited peer, it only names the run.
+        """
+        return str(self.node.wait_for_link())
+
+    @property
+    def home(self) -> Path:
+        """The folder that holds this peer's key, checkpoints and event log."""
+        return self._home.path
+
+    @property
+    def peer_id(self) -> str:
+        """The peer id, which an organizer uses to block this peer."""
+        return self.node.members.peer_id
+
+    @property
+    def has_run_ended(self) -> bool:
+        """Whether this peer has completed the run. It is False until the optimizer has been created."""
+        components = self.node.components
+        return components is not None and components.replica.status.has_run_ended
+
+    @property
+    def is_one_model(self) -> bool:
+        """Whether training has ended, and this peer's model is that of the swarm.
+
+        It is False while the peer is training, if the peer was stopped, and if the final averaging failed to confirm
+        that the peers have the same model. In the last case, a warning gives the reason.
+        """
+        return self.node.verdict.is_one_model
+
+    @property
+    def end(self) -> Stop | None:
+        """The `Stop` event that records the final round and why the peer left, or None if it has not left yet."""
+        return self.node.end
+
+    @property
+    def node(self) -> Node:
+        """The underlying `Node`, which is not part of the stable API."""
+        if self._node is None:
+            raise ConfigError("the swarm is not open; create its peer.Optimizer or call swarm.open() first")
+        return self._node
+
+    def stop(self) -> None:
+        """Ask the peer to save a checkpoint and leave the swarm.
+
+        `Optimizer.finished` is True once the peer has left. This method can be called from any thread.
+        """
+        self._is_stopped = True
+        with suppress(RuntimeError):  # The event loop has been closed.
+            self._stop_fetching()
+        if self._node is not None:
+            self._node.stop()
+
+    def register_pause_hook(self, hook: Callable[[], None]) -> None:
+        """Register a hook that is called whenever the peer pauses or leaves the swarm.
+
+        A training loop can use the hook to abort a long step.
+
+        The peer saves a checkpoint and releases cached memory in the next call to `Optimizer.step` or `Optimizer.poll`.
+
+        Args:
+            hook: Function that is called without arguments on the swarm's event loop. It must not block or raise
+                exceptions.
+        """
+        self.node.pause_hooks.append(hook)
+
+    async def wait_stopping(self) -> None:
+        """Wait until the peer starts shutting down. Use this method inside an ``async with`` block."""
+        await self.node.stopping.wait()
+
+    def open(self) -> Self:
+        """Open the swarm without a ``with`` block, for example to read `run` before building the model.
+
+        This method does nothing if the swarm has been opened before. `Optimizer.finish` and `close` close the swarm,
+        and so does the end of the program. So does opening another swarm with the same home in the same thread, which
+        lets a notebook run an interrupted cell again.
+        """
+        if self._node is None:
+            self._start()
+            # Functions that are registered with `atexit` run after the thread pools of the event loop have shut down.
+            threading._register_atexit(_close_at_exit)  # type: ignore[attr-defined]
+            _OPEN[self] = os.getpid()
+        return self
+
+    def reopen(self) -> Self:
+        """Like `open`, but a swarm that has been closed is opened again, so that a new optimizer can resume the run."""
+        if self._node is not None and self._node.end is not None and self._background is None and not self._is_scoped:
+            self._node = None
+            self._is_stopped = False
+        return self.open()
+
+    def handle_sigterm(self) -> None:
+        """Save and leave on SIGTERM and SIGHUP, even if a framework has since installed its own handlers."""
+        if self._background is not None:
+            for number in (signal.SIGTERM, signal.SIGHUP):
+                self._background.enter_context(delay_termination(partial(self._terminate, number), number))
+
+    def finish(self) -> bool:
+        """See `Optimizer.finish`."""
+        if self._is_scoped:
+            self.node.finish()
+        else:
+            self._finish_and_close()
+        return self.is_one_model
+
+    def abort(self, error: BaseException) -> None:
+        """Close the swarm after an error, unless a ``with`` block is going to."""
+        if not self._is_scoped:
+            self.close(error)
+
+    def close(self, error: BaseException | None = None) -> None:
+        """Save a checkpoint and leave the swarm at once, without a final averaging. Repeated calls have no effect.
+
+        Args:
+            error: The exception that has ended training, if any. It is recorded in the event log.
+        """
+        with defer_interrupt(), self._closing:  # A second caller waits until the checkpoint is on disk.
+            background = self._background
+            self._background = None
+            try:
+                if background is not None:
+                    with background:
+                        if isinstance(error, KeyboardInterrupt):
+                            logger.info("saving and leaving the swarm; press Ctrl-C twice more to exit immediately")
+                        self._close(error)
+            finally:
+                _OPEN.pop(self, None)
+
+    def __enter__(self) -> Self:
+        self._start()
+        self._is_scoped = True
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is None and self._awaits_finish:
+            self._finish_and_close()
+        else:
+            self.close(error)
+
+    @property
+    def _awaits_finish(self) -> bool:
+        components = self.node.components
+        has_trained = components is not None and components.replica.status.step_s > 0
+        return has_trained and not (self._is_stopped or self.node.has_left)
+
+    def _start(self) -> None:
+        self._opened_by = runtime.current().thread_id()
+        for other in list(_OPEN):
+            if other._opened_by == self._opened_by and other.home.resolve() == self.home.resolve():
+                with suppress(PeerError):  # It has been logged, and the earlier cell is over.
+                    other.close()
+        with ExitStack() as stack:
+            stack.enter_context(_default_logging())
+            logger.info("starting a peer in '%s'", self._home.path)
+            loop = stack.enter_context(runtime.current().event_loop())
+            runtime.wait(asyncio.run_coroutine_threadsafe(self._open_node(), loop))
+            self._background = stack.pop_all()
+        self.handle_sigterm()
+
+    def _terminate(self, number: signal.Signals, pass_on: Callable[[], None]) -> None:
+        with self._closing:  # The script must not get past `finish` with an unfinished model.
+            try:
+                logger.info("received %s; saving and leaving the swarm", number.name)
+                self.stop()
+                self.close()
+            finally:
+                pass_on()
+
+    def _leave_at_exit(self) -> None:
+        error = getattr(sys, "last_value", None)  # the uncaught exception, if any
+        if error is None and self._awaits_finish and self.node.members.live:
+            logger.warning(
+                "the script has ended before the final averaging, so a model that it has saved differs from those of "
+                "the other peers; call opt.finish() after the training loop"
+            )
+            self._finish_and_close(EXIT_TIMEOUT_S)
+        self.close(error)
+
+    def _finish_and_close(self, timeout_s: float | None = None) -> None:
+        try:
+            self.node.finish(timeout_s)
+        except BaseException as error:
+            self.close(error)
+            raise
+        self.close()
+
+    async def __aenter__(self) -> Self:
+        await self._open_node()
+        self._is_scoped = True
+        return self
+
+    async def _open_node(self) -> None:
+        if self._node is not None:
+            raise ConfigError("a swarm can be opened only once; create a new peer.Swarm")
+        config, home = self._config, self._home
+        use_one_executor_thread(asyncio.get_running_loop())
+        home.create()
+        run = (await self._resolve_run()).with_secret_of(config.link)
+        identity = run.accept_invitation(config.link, home)
+        if config.invitation_only and (is_organizer(home, run) or not run.organizer):
+            await asyncio.to_thread(require_invitations, home, run)
+        endpoint = replace(config.endpoint, secret=run.link().secret)
+        network = self._network or InternetNetwork(identity, home.path, endpoint, config.rate_limits)
+        with ExitStack() as stack:
+            stack.enter_context(home.lock(run.run_id, network.peer_id))
+            run.store(home)
+            if config.link is not None and not is_organizer(home, run):
+                home.expect_history()
+            events = EventLog(home.events, self._on_event)
+            stack.callback(events.close)
+            self._node = Node(run, home, config, network, events, self.info)
+            self._resources = stack.pop_all()
+        if self._is_stopped:
+            self.stop()
+        try:
+            await self._node.open()
+        except BaseException as error:
+            await self.__aexit__(None, error, None)
+            raise
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        await run_in_thread("closing", lambda: self._close(error))
+
+    def _close(self, error: BaseException | None) -> None:
+        with self._resources:
+            self.node.close(error)
+
+    async def _resolve_run(self) -> Run:
+        link, home = self._run, self._home
+        if isinstance(link, Run):
+            return start_or_resume(link, home, self._config.invitation_only) if self._organize else link
+        # Try the stored manifest first, so that a run can be resumed without contacting other peers.
+        with suppress(ConfigError):
+            if (run := Run.load(home.manifest)).run_id == link.run_id:
+                return run
+        logger.info("fetching the definition of run %s from its peers", link.run_id)
+        known_peers = home.path / KNOWN_FILE
+        options = ClientOptions(
+            self._config.bootstrap,
+            identity=link.identity,
+            known_peers_file=known_peers,
+            listen=self._config.listen,
+            secret=link.secret,
+        )
+
+        async def fetch() -> Run:
+            async with connect(options) as network:
+                return await fetch_run_config(network, link, Run, home.path, waits=True)
+
+        stopped = asyncio.Event()
+        self._stop_fetching = partial(asyncio.get_running_loop().call_soon_threadsafe, stopped.set)
+        if self._is_stopped or (fetched := await run_until(stopped, fetch())) is None:
+            raise PeerError("the swarm was stopped before the run's definition had arrived; create a new one to join")
+        return fetched
+
+
+def _close_at_exit() -> None:
+    for swarm, pid in list(_OPEN.items()):
+        if pid == os.getpid():  # The workers of a data loader inherit this function.
+            swarm._leave_at_exit()
+
+
+@contextmanager
+def _default_logging() -> Iterator[None]:
+    """Print progress and other messages of the "peer" logger to stderr unless the program has configured logging."""
+    package, handler = logging.getLogger("peer"), logging.StreamHandler()
+    with ExitStack() as stack:
+        if not package.hasHandlers() and not package.level:
+            handler.setFormatter(logging.Formatter("peer: %(message)s"))
+            handler.addFilter(_record_output)
+            package.addHandler(handler)
+            package.setLevel(logging.INFO)
+            stack.callback(package.removeHandler, handler)
+            stack.callback(package.setLevel, logging.NOTSET)
+            stack.enter_context(heartbeat.running())
+        yield
+
+
+def _record_output(_: logging.LogRecord) -> bool:
+    heartbeat.record_output()
+    return True
+
+
+def _log_event(record: EventRecord) -> None:
+    if record["event"] == "round":
+        loss = "" if record["loss"] is None else f", loss {record['loss']:.4g}"
+        names = {"steps": "step", "peers": "other peer", "exchanges": "exchange"}
+        counts = ", ".join(counted(record[key], name) for key, name in names.items())
+        logger.info("round %d of %d: %s%s", record["round"], record["rounds"], counts, loss)
+    elif record["event"] in ("alarm", "state-decision", "amendment"):
+        logger.log(logging.WARNING if record.get("on") else logging.INFO, "%s", record["detail"])

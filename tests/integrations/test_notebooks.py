@@ -1,0 +1,119 @@
+"""The notebooks of examples/ and an interrupted cell, in a real Jupyter kernel on the CPU."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+import nbformat
+import pytest
+from nbclient import NotebookClient
+from safetensors.torch import load_file
+
+from peer.integrations.notebook import NotebookPeer
+from peer.replica.checkpoints import checkpoint_list
+from tests.support.memory_swarm import CORPUS
+from tests.support.process_swarm import DEADLINE_S, Processes
+from tests.support.tiny_llama import save_tiny_llama
+
+pytestmark = [pytest.mark.realtime, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+
+
+@pytest.fixture(autouse=True)
+def installed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
+    for name in ("IPYTHONDIR", "JUPYTER_RUNTIME_DIR"):
+        monkeypatch.setenv(name, str(tmp_path / name))
+
+
+def execute(notebook: Any, folder: Path, **options: Any) -> list[Any]:
+    """Run all cells, and return their outputs."""
+    client = NotebookClient(notebook, timeout=3 * int(DEADLINE_S), startup_timeout=int(DEADLINE_S), **options)
+    client.execute(cwd=str(folder))
+    return [output for cell in notebook.cells for output in cell.get("outputs", ())]
+
+
+def execute_example(name: str, folder: Path, **parameters: Any) -> list[Any]:
+    notebook = nbformat.read(EXAMPLES / name, as_version=4)
+    for cell in notebook.cells:
+        if "parameters" in cell.metadata.get("tags", ()):
+            cell.source += "".join(f"\n{key} = {value!r}" for key, value in parameters.items())
+    outputs = execute(notebook, folder, skip_cells_with_tag="install")
+    assert any("image/png" in each.get("data", ()) for each in outputs)
+    return outputs
+
+
+def test_the_benchmark_notebook_passes_and_trains_a_swarm(processes: Processes) -> None:
+    run = ["--model", "gpt-nano", "--tokens", "40k"]
+    outputs = execute_example("benchmark.ipynb", processes.folder, DEVICES=["cpu", "cpu"], RUN=run, FOLDER=".")
+    report = (processes.folder / "report.md").read_text()
+    assert "peer benchmark: passed" in report and "no GPU was tested" in report, report
+    assert "| swarm on cpu and cpu | pass |" in report
+    assert [processes.events(name, "stop")[-1]["verdict"] for name in ("ann", "ben")] == ["one-model"] * 2
+    assert "The whale" in "".join(each.get("text", "") for each in outputs)
+
+
+def test_the_join_notebook_fine_tunes_and_exports_an_adapter(processes: Processes) -> None:
+    folder = processes.folder
+    base = save_tiny_llama(folder / "base")
+    local = ["--init", str(base), "--data", str(CORPUS), "--listen", "127.0.0.1", "--no-lan", "--device", "cpu"]
+    processes.start("ann", "join", *local, "--lora", "2", "--peers", "2", "--home", folder / "ann")
+    processes.until(lambda: processes.events("ann", "start"))
+    link = processes.events("ann", "start")[0]["link"]
+    outputs = execute_example("join.ipynb", folder, LINK=link, OPTIONS=local, HOME="ben")
+    assert any("All rounds are done" in each.get("data", {}).get("text/plain", "") for each in outputs)
+    assert processes.events("ben", "stop")[-1]["verdict"] == "one-model"
+    adapter = load_file(folder / "our-model" / "adapter_model.safetensors")
+    assert any(weight.any() for name, weight in adapter.items() if "lora_B" in name)
+
+
+def test_a_notebook_shows_why_a_peer_cannot_start_and_what_it_does_after_a_restart(processes: Processes) -> None:
+    run = ["--model", "gpt-nano", "--duration", "1h"]
+    local = ["--listen", "127.0.0.1", "--no-lan", "--device", "cpu"]
+
+    def train_and_interrupt() -> None:
+        with NotebookPeer(processes.folder / "ann", *run, *local, threads=1) as ann:
+            wait_until_shown(processes, ann, "Training alone")
+            assert not re.search(r"\bnan\b", ann.describe())
+            raise KeyboardInterrupt
+
+    for _ in range(2):
+        with pytest.raises(KeyboardInterrupt, match="has a checkpoint of round"):
+            train_and_interrupt()
+    link = processes.events("ann", "start")[-1]["link"]
+    with NotebookPeer(processes.folder / "ben", link, *local, threads=1) as ben:
+        wait_until_shown(processes, ben, "cannot reach the swarm")
+
+
+def wait_until_shown(processes: Processes, shown: NotebookPeer, text: str) -> None:
+    processes.until(lambda: shown.poll() and text in shown.describe())
+
+
+CELL = """
+model = torch.nn.Linear(2, 1)
+swarm = peer.Swarm(peer.Run("cell", rounds=5, inner_steps=2), home="home", listen="127.0.0.1", lan=False)
+opt = peer.Optimizer(swarm, model, torch.optim.AdamW(model.parameters()))
+print("resumed at step", opt.progress.total_steps)
+while not opt.finished:
+    model(torch.ones(2)).backward()
+    opt.step()
+    if opt.progress.total_steps in (3, 7):
+        os.kill(os.getpid(), signal.SIGINT)  # as the stop button does
+        time.sleep(600)
+print("one model:", opt.finish())
+"""
+
+
+def test_an_interrupted_cell_resumes_when_it_is_run_again(tmp_path: Path) -> None:
+    cells = ["import os, signal, time, torch, peer", CELL, CELL, CELL]
+    notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(each) for each in cells])
+    outputs = execute(notebook, tmp_path, allow_errors=True)
+    assert [each.ename for each in outputs if each.output_type == "error"] == ["KeyboardInterrupt"] * 2
+    printed = "".join(each.text for each in outputs if each.get("name") == "stdout").splitlines()
+    assert printed == [*(f"resumed at step {step}" for step in (0, 3, 7)), "one model: True"]
+    assert checkpoint_list.select(tmp_path / "home", "latest").round == 5

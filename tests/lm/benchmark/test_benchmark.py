@@ -1,0 +1,43 @@
+"""`peer benchmark` on a CPU. tests/gpu/on_twin.py injects wrong results into a device."""
+
+from __future__ import annotations
+
+import math
+import os
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from peer.lm.benchmark.results import Result, compare, write_report
+from peer.lm.benchmark.runner import run_checks
+from tests.support.faults import crash
+from tests.support.process_swarm import run_peer
+
+
+@pytest.mark.parametrize(("value", "status"), [(0.1, "pass"), (0.2, "fail"), (math.nan, "fail")])
+def test_a_value_passes_only_within_its_limit(value: float, status: str) -> None:
+    assert compare("error", value, 0.1).status == status
+
+
+def test_a_report_contains_no_path_address_or_key() -> None:
+    secrets = ["/home/ada/.cache/x.so", "~/ada/run", "203.0.113.7", "peerloom:3wqSXRAY", "abcdefgh" * 4]
+    failure = Result("fail", f"cannot load '{secrets[0]}' | {' '.join(secrets)}")
+    report = write_report({}, [("one", failure), ("two", Result("measured", "1,000 tokens/s, 40% of FLOP/s"))])
+    assert not [each for each in (*secrets, "ada") if each in report]
+    assert "1 FAILED" in report and "1,000 tokens/s, 40% of FLOP/s" in report
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="needs a machine without a GPU")
+def test_a_cpu_cannot_pass_as_a_gpu() -> None:
+    assert "--device cpu" in run_peer("benchmark", status=1).stderr
+
+
+@pytest.mark.slow
+def test_a_check_that_crashes_or_raises_fails_and_the_others_still_run(tmp_path: Path) -> None:
+    checks: list[tuple[str, Any]] = [("crash", crash), ("raise", os.listdir), ("pass", partial(Result, "pass"))]
+    results = dict(run_checks(checks, tmp_path))
+    assert [each.status for each in results.values()] == ["fail", "fail", "pass"]
+    assert "crashed" in results["crash"].detail and "FileNotFoundError" in results["raise"].detail

@@ -1,0 +1,208 @@
+"""Presets stream their data from a server with FineWeb-Edu's layout, and fall back to a demo without it."""
+
+from __future__ import annotations
+
+import gzip
+import itertools
+import json
+import logging
+import random
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow
+import pytest
+from pyarrow import parquet
+
+from peer.errors import ConfigError
+from peer.lm.daemon import demo
+from peer.lm.daemon.config import Config
+from peer.lm.daemon.run_data import select_data
+from peer.lm.daemon.startup import open_run
+from peer.lm.data import huggingface
+from peer.lm.data.loader import SourceLoader, estimate_tokens
+from peer.lm.data.sampler import DataCursor, ShardSampler
+from peer.lm.data.source import HubDataset, Source, find_files
+from peer.lm.data.token_files import load_corpus
+from peer.lm.manifest import Manifest
+from peer.lm.models.configs import preset_names
+from peer.net.limits import BURST_BYTES, RateLimits
+from peer.system.home import Home
+from tests.support.fake_huggingface_hub import COMMIT, FakeHub
+from tests.support.messages import collect_messages
+from tests.support.process_swarm import Processes, run_peer
+from tests.support.text_samples import TOKENIZER, open_documents
+
+FINEWEB = "HuggingFaceFW/fineweb-edu"
+RUN = Manifest.preset("gpt-125m")
+DOCUMENTS, DOCUMENT_TOKENS, FILES = 24_000, 1000, 100
+CARD = """---
+license: odc-by
+configs:
+- {config_name: default, data_files: [{split: train, path: data/*/*}]}
+- {config_name: sample-10BT, data_files: [{split: train, path: sample/10BT/*}]}
+---
+"""
+
+
+@pytest.fixture(scope="module")
+def table(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A Parquet file with realistic document and row group sizes, but fewer of them."""
+    novel = gzip.decompress(find_files("moby-dick")[0].read_bytes()).decode("ascii", "ignore")
+    starts = random.Random(0).sample(range(len(novel) - 4300), DOCUMENTS)
+    columns = {"text": [novel[at : at + 4300] for at in starts], "url": [f"https://example.org/{at}" for at in starts]}
+    path = tmp_path_factory.mktemp("fineweb") / "table.parquet"
+    parquet.write_table(pyarrow.table(columns), path, row_group_size=1000)
+    return path
+
+
+@pytest.fixture
+def hub(fake_hub: FakeHub, table: Path) -> FakeHub:
+    root = fake_hub.folder / FINEWEB
+    names = [f"data/CC-MAIN-2013-{n // 2}/train-{n % 2:05}-of-00002.parquet" for n in range(FILES)]
+    for name in (*names, *(f"sample/10BT/{n:03}_00000.parquet" for n in range(FILES))):
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).symlink_to(table)
+    (root / "README.md").write_text(CARD)
+    return fake_hub
+
+
+def start(folder: Path, **flags: Any) -> tuple[Config, Manifest]:
+    """Run the startup of a new `peer join` process, until it creates the daemon."""
+    huggingface.client = huggingface.HubClient()
+    Home(folder).create()
+    config = demo.fall_back_to_demo(Config.load({"home": str(folder), **flags}), {})
+    with open_run(config, Home(config.home), {}, lambda: True) as run:
+        return config, run
+
+
+def test_every_preset_but_the_smallest_pins_a_dataset_commit() -> None:
+    for name in {*preset_names()} - {"gpt-nano"}:
+        dataset = Source.parse(Manifest.preset(name).data.text).dataset
+        assert dataset and dataset.commit, name
+
+
+@pytest.mark.realtime
+def test_long_rate_limit_is_waited_out_instead_of_starting_a_demo(
+    hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(demo, "HUB_TIMEOUT_S", 5.0)
+    hub.limited, hub.limit_headers = {1}, {"RateLimit": '"resolvers";r=0;t=6'}
+    assert start(tmp_path / "home", model="gpt-125m")[1].name == "gpt-125m"
+
+
+def test_five_minutes_of_a_fast_gpu_take_few_requests_and_count_against_the_limits(hub: FakeHub) -> None:
+    tokens, limits, waits = 150_000 * 300, RateLimits(max_download=8), list[float]()
+    with huggingface.client.metered(lambda size_bytes: limits.throttle_download(size_bytes, waits.append)):
+        documents = open_documents(huggingface.hub_files(HubDataset(FINEWEB)), FILES)
+        next(itertools.islice(documents.texts(7, DataCursor()), tokens // DOCUMENT_TOKENS, None))
+    assert hub.requests["api"] == 1 and hub.requests["cdn"] == hub.requests["datasets"] < 100
+    assert hub.sent_bytes / tokens == pytest.approx(3, rel=0.2)
+    assert limits.received_bytes == pytest.approx(hub.sent_bytes, rel=0.001)
+    assert waits[-1] == pytest.approx(limits.received_bytes - BURST_BYTES, rel=0.001)  # at one byte per second
+
+
+def test_thousands_of_shards_are_disjoint_and_a_long_run_repeats_little() -> None:
+    sampler = ShardSampler(130_000, RUN.shards, RUN.seed)
+    shards = random.Random(0).sample(range(RUN.shards), 3000)
+    read = np.concatenate([sampler.order(shard, 0) for shard in shards])
+    assert len(set(read)) == len(read) >= len(shards)
+    groups = [sampler.group(shard, epoch) for shard in shards[:20] for epoch in range(RUN.shards // 100)]
+    assert len(set(groups)) > 0.9 * len(groups)
+
+
+def test_the_validation_set_is_small_equal_on_all_peers_and_cached(hub: FakeHub, tmp_path: Path) -> None:
+    def read(name: str) -> list[int]:
+        loader = SourceLoader(RUN.load_tokenizer(), 1024, RUN.shards, RUN.seed, tmp_path / name)
+        return list(loader.open(RUN.data.corpus).heldout(16_385, 1025))
+
+    expected = read("ann")
+    assert hub.sent_bytes < 10e6 and hub.requests["datasets"] < 10
+    assert read("ben") == expected
+    hub.set_mode("failing")
+    assert read("ann") == expected
+
+
+def test_the_size_of_a_corpus_is_estimated_without_downloading_it(hub: FakeHub) -> None:
+    tokens = estimate_tokens(RUN.data.corpus, RUN.load_tokenizer(), None, 1024)
+    assert tokens == pytest.approx(FILES * DOCUMENTS * DOCUMENT_TOKENS, rel=0.2) and hub.sent_bytes < 100
+    assert estimate_tokens(["moby-dick@2"], TOKENIZER, None, 1024) == len(load_corpus(None, TOKENIZER, None).train)
+
+
+def test_an_update_of_the_dataset_changes_neither_a_preset_nor_an_existing_run(hub: FakeHub, tmp_path: Path) -> None:
+    flags = {"model": "gpt-125m", "data": (f"hf:{FINEWEB}:sample-10BT",)}
+    preset, own = start(tmp_path / "ann")[1], start(tmp_path / "ben", **flags)[1]
+    assert own.data.corpus == (f"hf:{FINEWEB}@{COMMIT}:sample-10BT",)
+    hub.commit = "f" * 40
+    assert start(tmp_path / "cat")[1].run_id == preset.run_id
+    for mode in ("up", "failing"):
+        hub.set_mode(mode)
+        assert select_data(*start(tmp_path / "ben", **flags)).train == own.data.corpus
+        assert start(tmp_path / "ann", model="gpt-125m")[1].run_id == preset.run_id
+
+
+@pytest.mark.parametrize("mode", ["hanging", "portal", "no-cdn", "gated"])
+def test_a_demo_is_a_separate_run_and_does_not_block_the_real_one(hub: FakeHub, tmp_path: Path, mode: str) -> None:
+    home, messages = Home(tmp_path / "ann"), collect_messages()
+    hub.set_mode(mode)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(demo, "HUB_TIMEOUT_S", 0.1)
+        config, short = start(home.path, model="gpt-125m")
+    assert (short.data.corpus, short.config, short.rounds) == (("moby-dick",), RUN.config, demo.ROUNDS)
+    assert home.or_demo().path == config.home and any("DEMO" in each for each in messages)
+    hub.set_mode("up")
+    config, real = start(home.path, model="gpt-125m")
+    assert real.data.corpus == RUN.data.corpus and real.run_id != short.run_id
+    assert home.or_demo().path == config.home == home.path
+
+
+def test_mistyped_dataset_is_an_error_and_starts_no_demo(hub: FakeHub, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="check its name"):
+        start(tmp_path / "ann", data=("hf:no/such",))
+
+
+def test_a_peer_of_a_shared_run_waits_for_the_hub(
+    hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class RestoreHub(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            monkeypatch.setattr(demo, "HUB_TIMEOUT_S", 60)
+            hub.set_mode("up")
+
+    monkeypatch.setattr(demo, "HUB_TIMEOUT_S", 0.1)
+    hub.set_mode("failing")
+    logging.getLogger("peer").addHandler(RestoreHub(logging.WARNING))
+    (tmp_path / "run.toml").write_text(RUN.to_toml())
+    assert start(tmp_path / "ann", run=str(tmp_path / "run.toml"))[1].run_id == RUN.run_id
+    assert hub.mode == "up"
+
+
+@pytest.fixture
+def default_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Home:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    home = Home(tmp_path / ".peerloom")
+    home.create()
+    home.config.write_text("lan = false")
+    return home
+
+
+@pytest.mark.realtime
+def test_default_join_command_streams_fineweb_edu(hub: FakeHub, default_home: Home, processes: Processes) -> None:
+    hub.limited = {1}
+    processes.start("ann", "join", "--model", "gpt-125m")
+    processes.until(lambda: processes.events(".peerloom", "start") and list(default_home.cache.glob("tokens-*.npy")))
+    # More than the validation set, so training reads its shard. A whole step would take minutes on a CPU.
+    traffic = default_home.traffic
+    processes.until(lambda: traffic.exists() and json.loads(traffic.read_text())["bytes"] > 10e6)
+    processes.kill("ann")
+    assert Manifest.load(default_home.manifest).data.corpus == RUN.data.corpus
+    assert hub.requests["api"] == 1 and "DEMO" not in processes.log("ann")
+
+
+@pytest.mark.realtime
+def test_without_the_hub_a_demo_is_trained_and_exported(default_home: Home, tmp_path: Path) -> None:
+    assert "DEMO" in run_peer("join", "--model", "gpt-10m", "--rounds", "1").stdout
+    assert "demo-gpt-10m" in run_peer("status").stdout
+    run_peer("export", tmp_path / "out")
+    assert Manifest.load(tmp_path / "out/run.toml").name == "demo-gpt-10m" and not default_home.manifest.exists()

@@ -1,0 +1,41 @@
+"""Daemons survive a storm of faults: no exchange is half applied, and none of them hangs or exits."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from tests.wan.conftest import emulation as emulation
+from tests.wan.forecast import KINDS, forecast
+
+STORM = Path(__file__).parents[3] / "benchmarks" / "storm.py"
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_fault_schedule_is_uniform_over_kinds_and_determined_by_its_seed(seed: int) -> None:
+    faults = forecast(seed, 1800, 15)
+    assert faults == forecast(seed, 1800, 15) != forecast(seed + 1, 1800, 15)
+    assert [fault.at_s for fault in faults] == sorted(fault.at_s for fault in faults)
+    counts = Counter(fault.kind for fault in faults)
+    assert set(counts) == set(KINDS)
+    assert max(counts.values()) - min(counts.values()) <= 1
+    assert 60 < len(faults) < 180  # 120 are expected, with a standard deviation of 11
+
+
+@pytest.mark.realtime
+def test_with_faults_no_exchange_is_half_applied_and_no_daemon_hangs_or_exits(emulation: None) -> None:
+    command = [sys.executable, str(STORM), "--peers", "4", "--minutes", "1.5", "--every", "6", "--no-calm", "--json"]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=1200, check=False)
+    assert ended.returncode == 0, ended.stderr[-3000:]
+    report = json.loads(ended.stdout)
+    (row,) = report["rows"]
+    assert report["failures"] == []
+    assert set(row["faults"]) == set(KINDS)
+    assert row["half_applied"] == row["hung"] == 0
+    assert row["exchanges"] > 0
+    assert row["loss"] < row["first_loss"]

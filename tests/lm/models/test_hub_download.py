@@ -1,0 +1,277 @@
+"""Model downloads from a fake Hub survive faults, obey the user's limits, and fill the standard cache."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import random
+import signal
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from datetime import date, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import huggingface_hub
+import pytest
+from huggingface_hub import constants
+
+from peer.errors import ConfigError, Unreachable
+from peer.lm.manifest import Manifest
+from peer.lm.models import hub, hub_download
+from peer.monitoring.status import read_status
+from peer.node import download_limits
+from peer.node.config import SwarmConfig
+from peer.node.download_limits import DownloadLimits
+from peer.system.home import Home
+from peer.system.traffic import MonthlyTraffic
+from tests.support.fake_huggingface_hub import COMMIT, FakeHub
+from tests.support.process_swarm import Processes
+from tests.support.small_disk import limit_file_size
+
+MODEL = Path("hf:some/model")
+FILES = {"config.json": b"{}", "chat_template.jinja": b"", "model.safetensors": random.Random(0).randbytes(1_000_000)}
+TOTAL_BYTES = sum(map(len, FILES.values()))
+CUT_BYTES = 400_000
+
+
+@pytest.fixture
+def server(fake_hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> FakeHub:
+    """A Hub with one model, whose clients retry without delay."""
+    for name, content in (FILES | {"pytorch_model.bin": b"pickle", "onnx/config.json": b"other"}).items():
+        path = fake_hub.folder / "some/model" / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content)
+    monkeypatch.setattr(hub_download, "RETRY_S", 0.001)
+    monkeypatch.setattr(hub_download, "MAX_RETRY_S", 0.01)
+    monkeypatch.setattr(download_limits, "CHECK_S", 0.001)
+    return fake_hub
+
+
+def download(wait: bool = True) -> Path:
+    """Download the model as a new process would, and check its content and that no partial file remains."""
+    hub.local_folder.cache_clear()
+    folder = hub.local_folder(MODEL, wait)
+    assert {path.name: path.read_bytes() for path in folder.iterdir()} == FILES
+    assert {path.suffix for path in Path(constants.HF_HUB_CACHE).glob("*/blobs/*")} == {""}
+    return folder
+
+
+def partial_bytes() -> int:
+    return sum(path.stat().st_size for path in Path(constants.HF_HUB_CACHE).glob("*/blobs/*.partial"))
+
+
+@contextmanager
+def on_message(words: str, react: Callable[[], object], times: int = 1) -> Iterator[None]:
+    """Call `react` when a message with these words has been logged `times` times, and require that this happens."""
+    seen = []
+
+    class Reaction(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            if words in record.getMessage():
+                seen.append(record)
+                if len(seen) == times:
+                    react()
+
+    logging.getLogger("peer").addHandler(handler := Reaction())
+    try:
+        yield
+    finally:
+        logging.getLogger("peer").removeHandler(handler)
+    assert len(seen) >= times
+
+
+def interrupt() -> None:
+    signal.raise_signal(signal.SIGINT)
+
+
+# ---------------------------------------------------------------- the cache
+
+
+def test_huggingface_hub_finds_the_files_and_nothing_is_downloaded_twice(server: FakeHub) -> None:
+    folder = download()
+    assert huggingface_hub.try_to_load_from_cache("some/model", "config.json") == str(folder / "config.json")
+    cache = huggingface_hub.scan_cache_dir(constants.HF_HUB_CACHE)
+    assert (cache.size_on_disk, cache.warnings) == (TOTAL_BYTES, [])
+    assert folder.name == COMMIT and download() == folder
+    server.commit = "f" * 40
+    assert download().name == server.commit
+    server.set_mode("failing")
+    assert download().name == server.commit
+    assert server.sent_bytes == TOTAL_BYTES
+
+
+def test_a_truncated_cached_file_is_replaced(server: FakeHub) -> None:
+    os.truncate(download() / "model.safetensors", 10)
+    download()
+
+
+def test_concurrent_downloads_share_one_transfer(server: FakeHub) -> None:
+    with ThreadPoolExecutor(3) as pool:
+        assert len(set(pool.map(lambda _: download(), range(3)))) == 1
+    assert server.sent_bytes == TOTAL_BYTES
+
+
+def test_the_token_is_sent_only_to_the_hub(server: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HF_TOKEN", "hf_secret")
+    download()
+    assert server.tokens == {("api", "Bearer hf_secret"), ("some", "Bearer hf_secret"), ("cdn", "")}
+
+
+def test_progress_shows_bytes_and_time_left(
+    server: FakeHub, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(hub_download, "PROGRESS_S", 0.0)
+    download()
+    assert any("kB of 1.0 MB" in line and line.endswith(" left") for line in caplog.messages)
+
+
+# ---------------------------------------------------------------- faults
+
+
+@pytest.mark.parametrize("mode", ["up", "failing", "portal", "no-cdn"])
+def test_a_cut_connection_and_an_outage_cost_no_byte(server: FakeHub, mode: str) -> None:
+    server.fault = CUT_BYTES, mode
+    with on_message("retrying", lambda: server.set_mode("up"), times=1 if mode == "up" else 4):
+        download(wait=False)
+    assert server.sent_bytes == TOTAL_BYTES
+
+
+@pytest.mark.parametrize("mode", ["failing", "portal", "no-cdn"])
+def test_an_outage_at_the_start_is_waited_out_unless_there_is_another_source(server: FakeHub, mode: str) -> None:
+    server.set_mode(mode)
+    with pytest.raises(Unreachable):
+        download(wait=False)
+    with on_message("retrying", lambda: server.set_mode("up"), times=3):
+        download()
+    assert server.sent_bytes == TOTAL_BYTES
+
+
+@pytest.mark.parametrize("during_transfer", [False, True])
+def test_a_silent_hub_is_reported(server: FakeHub, during_transfer: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hub_download, "IDLE_TIMEOUT_S", 0.3)
+    if during_transfer:
+        server.fault = CUT_BYTES, "hanging"
+    else:
+        server.set_mode("hanging")
+    with on_message("silent", lambda: server.set_mode("up")):
+        download()
+
+
+def test_a_restart_continues_after_an_endless_outage(server: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hub_download, "MAX_OUTAGE_S", 0.01)
+    server.fault = CUT_BYTES, "failing"
+    for _ in range(2):  # the second attempt must not mistake the partial download for a cached model
+        with pytest.raises(Unreachable, match="HTTP 503"):
+            download()
+    assert partial_bytes() == CUT_BYTES
+    server.set_mode("up")
+    download()
+    assert server.sent_bytes == TOTAL_BYTES
+
+
+def test_a_server_that_ignores_ranges_still_completes_the_file(server: FakeHub) -> None:
+    server.fault = CUT_BYTES, "no-range"
+    download()
+    assert server.sent_bytes == TOTAL_BYTES + CUT_BYTES
+
+
+def test_a_corrupted_file_never_enters_the_cache(server: FakeHub) -> None:
+    server.set_mode("corrupting")
+    with pytest.raises(Unreachable, match="checksum mismatch"):
+        download()
+    assert not list(Path(constants.HF_HUB_CACHE).glob("*/blobs/*"))
+    with on_message("checksum mismatch", lambda: server.set_mode("up")):
+        download()
+
+
+def test_a_full_disk_is_not_mistaken_for_an_outage(server: FakeHub) -> None:
+    with limit_file_size(CUT_BYTES), pytest.raises(ConfigError, match="set HF_HOME"):
+        download()
+    download()
+
+
+def test_errors_that_a_retry_cannot_fix_are_raised_at_once(server: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(ConfigError, match="the Hub has no model 'no/model'"):
+        hub.local_folder(Path("hf:no/model"))
+    for name in ("hf:a/b/c", "hf:a/b--c"):
+        with pytest.raises(ConfigError, match="is not a valid Hub model"):
+            hub.local_folder(Path(name))
+    server.set_mode("gated")
+    with pytest.raises(ConfigError, match="hf auth login"):
+        download()
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    with pytest.raises(Unreachable, match="HF_HUB_OFFLINE"):
+        download()
+
+
+# ---------------------------------------------------------------- limits
+
+
+@contextmanager
+def limits(home: Home, **settings: Any) -> Iterator[None]:
+    home.create()
+    with hub_download.limited(DownloadLimits(SwarmConfig.of(settings), home)):
+        yield
+
+
+def test_the_download_limit_paces_the_transfer(server: FakeHub, tmp_path: Path) -> None:
+    began_s = time.monotonic()
+    with limits(Home(tmp_path / "home"), max_download="16Mbit"):
+        download()
+    assert 8 * (TOTAL_BYTES - 65_536) / (time.monotonic() - began_s) <= 16e6  # a slow machine only lowers the rate
+
+
+def test_the_quota_suspends_the_download_and_counts_each_byte_once(server: FakeHub, tmp_path: Path) -> None:
+    home = Home(tmp_path / "home")
+    with pytest.raises(KeyboardInterrupt), limits(home, quota="400kB"), on_message("quota", interrupt):
+        download()
+    assert CUT_BYTES <= partial_bytes() <= CUT_BYTES + 65_536
+    with limits(home, quota="1GB"):
+        download()
+    assert MonthlyTraffic(home.traffic).used_bytes(date.today()) == TOTAL_BYTES
+
+
+def test_nothing_is_downloaded_outside_the_hours(server: FakeHub, tmp_path: Path) -> None:
+    hours = "-".join(f"{datetime.now() + timedelta(hours=ahead):%H:%M}" for ahead in (2, 3))
+    with pytest.raises(KeyboardInterrupt), limits(Home(tmp_path / "home"), hours=hours), on_message(hours, interrupt):
+        download()
+    assert server.sent_bytes == 0
+
+
+def test_a_pause_suspends_the_download_and_shows_in_the_status(server: FakeHub, tmp_path: Path) -> None:
+    home = Home(tmp_path / "home")
+    server.fault = CUT_BYTES, "up"
+
+    def resume() -> None:
+        assert partial_bytes() == CUT_BYTES
+        home.resume()
+        assert read_status(home).state == "paused"
+
+    with limits(home), home.lock("run", "peer"), on_message("retrying", home.pause), on_message("suspended", resume):
+        download()
+        assert read_status(home).state == "starting"
+
+
+@pytest.mark.realtime
+def test_peer_join_stops_on_the_first_interrupt_and_continues_within_its_quota(
+    server: FakeHub, processes: Processes
+) -> None:
+    home = Home(processes.folder / "home")
+    join = ("join", "--init", str(MODEL), "--home", home.path, "--device", "cpu", "--quota", "600kB")
+    config = json.dumps(Manifest.preset("gpt-nano").config)  # It is checked before the weights are downloaded.
+    (server.folder / "some/model/config.json").write_text(config)
+    server.fault = CUT_BYTES, "hanging"
+    processes.start("first", *join)
+    processes.until(lambda: partial_bytes() == CUT_BYTES)
+    processes.stop("first", signal.SIGINT, status=130)
+    assert "Traceback" not in processes.log("first") and "silent" not in processes.log("first")
+    server.set_mode("up")
+    processes.start("second", *join)
+    processes.until(lambda: "quota of 600" in processes.log("second"))
+    processes.stop("second", signal.SIGINT, status=130)
+    assert server.sent_bytes == len(config) + len(FILES["model.safetensors"])
+    assert 600_000 <= partial_bytes() < 800_000

@@ -1,0 +1,274 @@
+"""Without a link, a stranger gets nothing from a run that has an organizer. An invitation admits one identity."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+import peer
+from peer.errors import ConfigError
+from peer.lm.export.model_card import model_card
+from peer.lm.export.model_source import ModelSource
+from peer.lm.manifest import Manifest
+from peer.membership import member_list
+from peer.monitoring.dashboard.pages import HomePage
+from peer.monitoring.status import read_status
+from peer.net.base import Network, open_request
+from peer.net.identity import Identity
+from peer.net.join_link import JoinLink
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.net.version import PROTOCOL
+from peer.net.wire.peer_pb2 import AmendmentRequest, Inquiry, Message, Offer, RunRequest, StateRequest, SummaryRequest
+from peer.run import invitations, organizer
+from peer.run.amendment_store import AmendmentStore
+from peer.statesync.run_config import RUN, fetch_run_config
+from peer.system.home import Home
+from tests.support.fake_donor import start_client
+from tests.support.memory_swarm import CONNECTION, MemorySwarm, tiny_run
+from tests.support.messages import collect_messages
+from tests.support.script import Script
+
+pytestmark = pytest.mark.virtual
+
+
+class OrganizedSwarm(MemorySwarm):
+    """A swarm whose daemons are named by their peer ids, with an organizer that has not joined yet."""
+
+    def __init__(self, folder: Path, run: Manifest | None = None) -> None:
+        self.home = Home(folder / "organizer")
+        super().__init__(folder, organizer.create_run(run or tiny_run(rounds=100_000), self.home.path))
+        self.organizer = Identity.load(self.home.path).peer_id
+
+    def invite(self, name: str) -> JoinLink:
+        """Save an invitation in the organizer's home."""
+        store = AmendmentStore(self.run, self.home.amendment(self.run.run_id))
+        access, links = invitations.invite(store.current.access, self.run, self.home, [name])
+        amendment = replace(store.current, version=store.current.version + 1, access=access)
+        organizer.sign_and_save(store, amendment, organizer.organizer_key(self.home, self.run))
+        return links[name]
+
+    def join_with(self, link: JoinLink, network: type[MemoryNetwork] = MemoryNetwork) -> str:
+        """Start the daemon of an invited member, and return its id."""
+        assert link.identity is not None
+        self.join(link.identity.peer_id, network=network(self.hub, link.identity.peer_id, CONNECTION), link=link)
+        return link.identity.peer_id
+
+    async def ask(self, network: Network, ticket: bytes) -> dict[str, str]:
+        """Send every kind of request to the organizer, and return the reason for each refusal or an empty string."""
+        run_id = self.run.run_id
+        summary = self.node(self.organizer).replica.summary.to_wire()
+        offer = Offer(
+            protocol=PROTOCOL, run_id=run_id, exchange_id=bytes(16), slices=[0], max_slices=1, summary=summary
+        )
+        requests = [
+            Message(run_request=RunRequest(protocol=PROTOCOL, run_id=run_id, file=RUN)),
+            Message(state_request=StateRequest(protocol=PROTOCOL, run_id=run_id)),
+            Message(summary_request=SummaryRequest()),
+            Message(amendment_request=AmendmentRequest(run_id=run_id)),
+            Message(inquiry=Inquiry(exchange_id=bytes(16))),
+            Message(offer=offer),
+        ]
+        reasons = {}
+        for request in requests:
+            request.ticket = ticket
+            async with open_request(network, self.hub.records[run_id, self.organizer], request, 10) as stream:
+                answer = await stream.receive(10)
+            assert answer is not None
+            reasons[str(request.WhichOneof("body"))] = answer.abort.reason
+        return reasons
+
+
+async def test_no_request_is_answered_without_the_callers_own_ticket(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    swarm.join(swarm.organizer, home=swarm.home)
+    await swarm.train(1, swarm.organizer)
+    eve = await start_client(swarm.hub, "eve")
+    published = swarm.hub.records[swarm.run.run_id, swarm.organizer].ticket
+    for ticket in (b"", published, swarm.run.sign(Identity.generate()).ticket("eve")):
+        assert set((await swarm.ask(eve, ticket)).values()) == {"ticket"}
+    assert set((await swarm.ask(eve, swarm.run.ticket("eve"))).values()) == {""}
+    await swarm.stop()
+
+
+async def test_strangers_with_the_definition_are_not_members_even_if_they_are_most_peers(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    strangers = ("eve", "fay", "gus")
+    for name in strangers:
+        swarm.join(name, replace(swarm.run, secret="00" * 16))
+    await swarm.train(10, *strangers)
+    await swarm.join_and_exchange("ann", "ben")
+    await swarm.train(3, "ann", "ben")
+    for name, other in (("ann", "ben"), ("ben", "ann")):
+        assert swarm.events(name, "start")[0]["round"] == 0
+        assert [each.peer_id for each in swarm.members(name).live] == [other]
+        assert {each["partner"] for each in swarm.events(name, "exchange")} == {other}
+        assert swarm.networks[name].swarm_size(swarm.run.run_id).size == 2
+    await swarm.stop()
+
+
+async def test_the_manifest_of_an_export_admits_nobody(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    with pytest.raises(ConfigError, match="join link"):
+        await swarm.join("eve", replace(swarm.run, secret=""))
+    assert swarm.run.secret not in swarm.run.canonical()
+
+
+def test_a_forged_secret_does_not_outlast_the_genuine_link(tmp_path: Path) -> None:
+    run = OrganizedSwarm(tmp_path).run
+    assert replace(run, secret="").with_secret_of(run.link()) == run
+    with pytest.raises(ConfigError, match="forged"):
+        replace(run, secret="00" * 16).with_secret_of(run.link())
+
+
+async def test_the_shared_link_is_void_once_the_organizer_restarts_with_invitations(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    swarm.join(swarm.organizer, home=swarm.home)
+    ada = swarm.join_with(swarm.invite("Ada"))
+    await swarm.join_and_exchange("eve")
+    swarm.daemons[swarm.organizer].stop()
+    await swarm.lives[swarm.organizer]
+    swarm.join(swarm.organizer, home=swarm.home, invitation_only=True)
+    await swarm.until(lambda: swarm.events("eve", "pause") and len(swarm.events(swarm.organizer, "start")) == 2)
+    assert swarm.events("eve", "pause")[-1]["reason"] == "uninvited"
+    await swarm.train(2, ada)
+    assert [each.peer_id for each in swarm.members(ada).live] == [swarm.organizer]
+
+    fay = await start_client(swarm.hub, "fay")
+    reasons = await swarm.ask(fay, swarm.run.ticket("fay"))
+    assert reasons.pop("amendment_request") == "" and set(reasons.values()) == {"uninvited"}
+    with pytest.raises(ConfigError, match="personal link"):
+        await fetch_run_config(fay, swarm.run.link(), Manifest, tmp_path)
+    for name in (swarm.organizer, ada):
+        assert not swarm.events(name, "start")[-1]["link"]
+        assert not JoinLink.parse(swarm.daemons[name].swarm.link).secret
+    await swarm.stop()
+
+
+async def test_a_member_waits_until_a_peer_knows_of_its_invitation(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    swarm.join("eve")  # Eve withholds the amendment that excludes her.
+    await swarm.train(1, "eve")
+    organizer.require_invitations(swarm.home, swarm.run)
+    ada = swarm.join_with(swarm.invite("Ada"))
+    await asyncio.sleep(60)
+    swarm.daemons[ada].stop()
+    await swarm.lives[ada]
+    swarm.join(ada)  # A restart needs no link.
+    await asyncio.sleep(60)
+    assert len(swarm.events(ada, "pause")) == 2 and not swarm.events(ada, "start")
+    swarm.join(swarm.organizer, home=swarm.home)
+    await swarm.until(lambda: swarm.events(ada, "exchange"))
+    assert {each["partner"] for each in swarm.events(ada, "exchange")} == {swarm.organizer}
+    await swarm.stop()
+
+
+async def test_only_the_organizer_can_make_a_run_invitation_only(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    with pytest.raises(ConfigError, match="not invitation-only"):
+        await swarm.join("ann", invitation_only=True)
+    with pytest.raises(ConfigError, match="no organizer"):
+        await swarm.join("ben", tiny_run(), invitation_only=True)
+
+
+async def test_an_invited_member_can_insist_on_an_invitation_only_run(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    link = swarm.invite("Ada")
+    assert link.identity is not None
+    life = swarm.join(link.identity.peer_id, link=link, invitation_only=True)
+    await asyncio.sleep(60)
+    swarm.join(swarm.organizer, home=swarm.home)
+    with pytest.raises(ConfigError, match="not invitation-only"):
+        await life
+    assert not swarm.events(link.identity.peer_id, "exchange")
+    swarm.daemons[swarm.organizer].stop()
+    await swarm.lives[swarm.organizer]
+
+
+async def test_the_status_of_a_running_peer_does_not_show_a_void_link(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    swarm.join(swarm.organizer, home=swarm.home)
+    await swarm.train(1, swarm.organizer)
+    assert JoinLink.parse(read_status(swarm.home).link).secret
+    organizer.require_invitations(swarm.home, swarm.run)
+    await swarm.until(lambda: swarm.events(swarm.organizer, "amendment"))
+    assert not read_status(swarm.home).link
+    await swarm.stop()
+
+
+async def test_a_client_gets_the_access_list_although_most_peers_withhold_it(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    organizer.require_invitations(swarm.home, swarm.run)
+    swarm.join(swarm.organizer, home=swarm.home)
+    await swarm.train(1, swarm.organizer)
+    record = swarm.hub.records[swarm.run.run_id, swarm.organizer]
+    for name in (f"eve{number}" for number in range(30)):
+        eve = await start_client(swarm.hub, name)
+        await eve.publish(replace(record, peer_id=name, addresses=eve.addresses, ticket=swarm.run.ticket(name)))
+    for name in ("ann", "ben", "cat"):
+        members = member_list.MemberList(await start_client(swarm.hub, name), swarm.run, is_client=True)
+        await members.refresh_amendment()
+        assert members.amendment.access.is_invitation_only
+    await swarm.stop()
+
+
+async def test_members_keep_their_credit_after_they_and_the_observer_have_left(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    links = [swarm.invite(name) for name in ("Ada", "No_Show")]
+    swarm.join(swarm.organizer, home=swarm.home, invitation_only=True)
+    ada = swarm.join_with(links[0])
+    await swarm.train(8, ada)
+    await swarm.stop()
+    await asyncio.sleep(600)
+    swarm.join(swarm.organizer, home=swarm.home)
+    await swarm.train(2, swarm.organizer)
+    known = member_list.read(swarm.home.swarm)
+    assert known is not None
+    work = {each.name: each.work for each in known.credits}
+    rounds = [each["tokens"] for each in swarm.events(ada, "round")]
+    assert sum(rounds[:-2]) <= work["Ada"] <= sum(rounds) + rounds[-1] and work["No_Show"] == 0
+    assert [row[0] for row in HomePage(swarm.home).figures()["credits"]["rows"]] == ["organizer", "Ada", "No_Show"]
+    card = model_card(ModelSource({}, 1, "a checkpoint", credits=known.credits), tiny_run(), merge=False)
+    assert "\n| Ada | " in card and "\n| No\\_Show | - | - |\n" in card
+    await swarm.stop()
+
+
+async def test_an_organizer_resumes_its_run_from_the_swarm_with_only_its_keys(tmp_path: Path) -> None:
+    run = peer.Run("mine", rounds=1000, inner_steps=3)
+    hub = MemoryHub()
+    messages = collect_messages()
+    first = Script(hub, tmp_path / "ann", run, organize=True)
+    await first.reach(1)
+    assert any("back up organizer.key and identity.key" in each for each in messages)
+    member = Script(hub, tmp_path / "ben", first.swarm.run)
+    await member.reach(10)
+    await first.crash()
+    (restored := tmp_path / "restored").mkdir()
+    for name in ("organizer.key", "identity.key"):
+        shutil.copy(first.home.path / name, restored)
+    second = Script(hub, restored, run, organize=True)
+    await second.until(lambda: second.events("exchange"))
+    assert second.swarm.run.link() == first.swarm.run.link()
+    assert second.events("start")[0]["how"] == "caught-up" and second.events("start")[0]["round"] >= 10
+    await second.stop()
+    await member.stop()
+
+
+def test_an_invitation_replaces_the_identity_of_a_home_but_keeps_its_key(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    link = swarm.invite("Ada")
+    home = Home(tmp_path / "ada")
+    previous = Identity.load(home.path).peer_id
+    assert link.identity is not None
+    for _ in range(2):
+        assert swarm.run.accept_invitation(link, home).peer_id == link.identity.peer_id
+    assert {Identity.load(home.path, each.name).peer_id for each in home.path.glob("*.key")} == {
+        previous,
+        link.identity.peer_id,
+    }
+    with pytest.raises(ConfigError, match="organizer's"):
+        swarm.run.accept_invitation(link, swarm.home)
+    assert Identity.load(swarm.home.path).peer_id == swarm.organizer

@@ -1,0 +1,244 @@
+"""Auxiliary peers mix the swarm, keep to their limits, and can fail or lie. The peers run on the virtual clock."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import pytest
+import torch
+
+from peer.averaging.matchmaker import AMPLE_SHARE, LIMITED_SHARE
+from peer.replica.auxiliary import auxiliary_weight
+from peer.run.definition import ExchangeConfig, OuterConfig
+from peer.simulation.virtual_runtime import run_virtual
+from tests.support.auxiliary_swarm import RUN, SERVERS, AuxiliarySwarm
+
+SERVER, SECOND = SERVERS
+T = TypeVar("T")
+
+
+def play(folder: Path, scenario: Callable[[AuxiliarySwarm], Awaitable[T]], **options: Any) -> T:
+    async def main() -> T:
+        swarm = AuxiliarySwarm(folder, **options)
+        try:
+            return await scenario(swarm)
+        finally:
+            await swarm.close()
+
+    return run_virtual(main(), seed=0)
+
+
+def divergence(swarm: AuxiliarySwarm, members: list[str]) -> float:
+    return float(torch.stack([swarm.weights(each) for each in members]).var(0).mean().sqrt())
+
+
+def share_of_upload(swarm: AuxiliarySwarm, members: list[str], server: str, since_s: float) -> float:
+    sent = [
+        sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, partner, since_s))
+        for partner in (server, None)
+    ]
+    return float(sent[0] / sent[1])
+
+
+@pytest.mark.slow
+def test_it_brings_peers_with_thin_uplinks_closer_together(tmp_path: Path) -> None:
+    async def measure(swarm: AuxiliarySwarm, has_server: bool) -> float:
+        members = swarm.start_members(8)
+        if has_server:
+            swarm.start_server()
+        await asyncio.sleep(130)
+        if has_server:
+            assert share_of_upload(swarm, members, SERVER, 40) == pytest.approx(LIMITED_SHARE, abs=0.1)
+            assert not [each for log in swarm.events.values() for each in log if each["event"] == "alarm"]
+        return divergence(swarm, members)
+
+    run = replace(
+        RUN, outer=OuterConfig(lag_rounds=1e6)
+    )  # Without momentum, the divergence depends only on the mixing.
+    with_server, without = (
+        play(tmp_path / str(each), partial(measure, has_server=each), run=run) for each in (True, False)
+    )
+    assert with_server < 0.8 * without
+
+
+@pytest.mark.slow
+def test_the_swarm_learns_as_fast_with_it_as_without(tmp_path: Path) -> None:
+    async def progress(swarm: AuxiliarySwarm, has_server: bool) -> float:
+        members = swarm.start_members(4)
+        swarm.gradients = dict.fromkeys(members, lambda each: -torch.ones_like(each))
+        if has_server:
+            swarm.start_server()
+        await asyncio.sleep(60)
+        before = swarm.weights(members[0]).mean()
+        await asyncio.sleep(40)
+        return float(swarm.weights(members[0]).mean() - before)
+
+    run = replace(RUN, exchange=ExchangeConfig(per_round=8, codec="none"), outer=OuterConfig(gain=1.0, lag_rounds=0.5))
+    with_server, without = (
+        play(tmp_path / str(each), partial(progress, has_server=each), run=run, sweep_s=0.1) for each in (True, False)
+    )
+    assert with_server == pytest.approx(without, rel=0.1)
+
+
+@pytest.mark.slow
+def test_it_catches_up_with_members_that_have_stopped_trusting_it_for_being_behind(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        swarm.initial = 0.0
+        members = swarm.start_members(4)
+        swarm.start_server()
+        await asyncio.sleep(200)
+        assert float(swarm.weights(members[0]).mean()) > 0.8
+        assert float(swarm.weights(SERVER).mean()) == pytest.approx(float(swarm.weights(members[0]).mean()), abs=0.03)
+
+    play(tmp_path, scenario, run=replace(RUN, outer=OuterConfig(gain=1.0)))
+
+
+@pytest.mark.slow
+def test_peers_with_ample_upload_spend_little_of_it_there(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        members = swarm.start_members(3)
+        swarm.start_server()
+        await asyncio.sleep(100)
+        assert 0 < share_of_upload(swarm, members, SERVER, 30) < 2 * AMPLE_SHARE
+
+    play(tmp_path, scenario, run=replace(RUN, exchange=ExchangeConfig(per_round=8)), sweep_s=0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("server_ratio", "download_ratio", "expected_ratio"),
+    [(100, None, 3.5), (3, None, 1.4), (100, 2, 1.4)],
+    ids=["spare upload", "scarce upload", "limited download"],
+)
+def test_the_reply_has_one_bit_only_if_both_can_afford_it(
+    tmp_path: Path, server_ratio: float, download_ratio: float | None, expected_ratio: float
+) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        members = swarm.start_members(4, max_download=download_ratio and download_ratio * swarm.upload)
+        swarm.start_server(max_upload=server_ratio * swarm.upload)
+        await asyncio.sleep(160)
+        exchanges = swarm.exchanges(SERVER, since_s=60)
+        sent, received = (sum(each[key] for each in exchanges) for key in ("bytes_sent", "bytes_received"))
+        assert sent / received == pytest.approx(expected_ratio, rel=0.2)
+        assert 8 * sent / 100 < 1.1 * server_ratio * swarm.upload
+        used = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, since_s=60))
+        assert 8 * used / 100 > 0.85 * len(members) * swarm.upload  # What it cannot take goes to the neighbors.
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.slow
+def test_two_share_the_load_and_a_killed_one_is_replaced_and_taken_back(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        members = swarm.start_members(4)
+        for server in SERVERS:
+            swarm.start_server(server)
+        await asyncio.sleep(80)
+        shares = [share_of_upload(swarm, members, server, 30) for server in SERVERS]
+        assert sum(shares) == pytest.approx(LIMITED_SHARE, abs=0.1) and min(shares) > sum(shares) / 3
+        swarm.hub.partition([SERVER], [SECOND])
+        await asyncio.sleep(32)
+        used = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, since_s=80))
+        assert 8 * used / 32 > 0.85 * len(members) * swarm.upload
+        await asyncio.sleep(150)
+        swarm.hub.partition([SECOND])
+        await asyncio.sleep(160)
+        assert share_of_upload(swarm, members, SERVER, 380) > 0.6
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.slow
+def test_it_declines_the_members_whose_deltas_the_others_find_harmful(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        members = swarm.start_members(8)
+        swarm.gradients = dict.fromkeys(members[:2], torch.neg)
+        swarm.start_server()
+        await asyncio.sleep(200)
+        assert {each["partner"] for each in swarm.exchanges(SERVER, since_s=160)} == set(members[2:])
+
+    play(tmp_path, scenario, sweep_s=8.0)
+
+
+@pytest.mark.slow
+def test_members_stop_following_one_that_sends_harmful_weights(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        members = swarm.start_members(4)
+        swarm.start_server()
+        await asyncio.sleep(30)
+        for _ in range(200):
+            swarm.weights(SERVER).copy_(swarm.weights(members[0]) - 0.1)
+            await asyncio.sleep(1)
+        assert share_of_upload(swarm, members, SERVER, 130) < 2 * AMPLE_SHARE
+        assert float(swarm.weights(members[0]).mean()) > 0.85
+
+    play(tmp_path, scenario)
+
+
+def test_it_takes_on_no_more_than_its_cpu_allows(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        members = swarm.start_members(3)
+        swarm.start_server(max_jobs=0)
+        await asyncio.sleep(80)
+        assert not swarm.exchanges(SERVER)
+        used = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, since_s=30))
+        assert 8 * used / 50 > 0.85 * len(members) * swarm.upload
+
+    play(tmp_path, scenario)
+
+
+def test_it_pauses_at_its_quota(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        swarm.start_members(2)
+        swarm.start_server(quota=150_000)
+        await asyncio.sleep(120)
+        (pause,) = (each for each in swarm.events[SERVER] if each["event"] == "pause")
+        assert pause["reason"] == "quota"
+        assert swarm.exchanges(SERVER) and not swarm.exchanges(SERVER, since_s=pause["at_s"] + 2)
+
+    play(tmp_path, scenario)
+
+
+def test_it_serves_the_final_adapter_of_a_run_whose_base_model_it_lacks(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        swarm.initial = 0.0
+        members = swarm.start_members(2, frozen=True)
+        swarm.start_server()
+        await asyncio.sleep(200)
+        assert all(swarm.swarms[each].end and swarm.swarms[each].is_one_model for each in members)
+        assert swarm.swarms[SERVER].is_one_model
+        (joiner,) = swarm.start_members(1, frozen=True)
+        await asyncio.sleep(100)
+        torch.testing.assert_close(swarm.weights(joiner), swarm.weights(SERVER), rtol=0, atol=0)
+        assert float(torch.dist(swarm.weights(joiner), swarm.weights(members[0])) / swarm.weights(joiner).norm()) < 0.02
+
+    play(tmp_path, scenario, run=replace(RUN, rounds=3), sweep_s=4.0)
+
+
+@pytest.mark.slow
+def test_128_peers_have_many_exchanges_open_without_overshooting(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        members = swarm.start_members(128)
+        swarm.start_server()
+        await asyncio.sleep(30)
+        offsets = []
+        for _ in range(3):
+            await asyncio.sleep(10)
+            mean = torch.stack([swarm.weights(each) for each in members]).mean(0)
+            offsets.append(float((swarm.weights(SERVER) - mean).std()) / divergence(swarm, members))
+        exchanges = swarm.exchanges(SERVER, since_s=30)
+        assert sum(each["seconds"] for each in exchanges) / 30 > 48  # the mean number of open exchanges
+        assert share_of_upload(swarm, members, SERVER, 30) > 0.7
+        assert max(offsets) < 0.4  # It stays much closer to the mean than a member does.
+
+    play(tmp_path, scenario, run=replace(RUN, round_seconds=60.0), sweep_s=32.0, latency_s=0.02)
+
+
+def test_it_weighs_nothing_for_one_member_and_several_members_for_many() -> None:
+    assert [round(auxiliary_weight(count, 1.0)) for count in (1, 8, 32, 128)] == [0, 4, 8, 32]
+    assert auxiliary_weight(32, 1.0, sweeps=2.0) < 1

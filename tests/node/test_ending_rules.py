@@ -1,0 +1,82 @@
+"""`peer.node.ending`, step by step: which final models still vote, and how long a peer waits."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+import peer
+from peer.net.memory_network import MemoryHub
+from peer.net.records.fingerprint import SIZE, Fingerprint
+from peer.net.records.liveness import LIFE_S
+from peer.net.records.member import Claims, Member
+from peer.net.records.summary import StateSummary
+from peer.node.ending import MIN_PATIENCE_S
+from peer.run.amendment import Amendment, Rollback
+from peer.system import runtime
+from tests.support.script import Script
+
+pytestmark = pytest.mark.virtual
+
+RUN = peer.Run("ending", rounds=12, round_seconds=2)
+FINAL = StateSummary(is_done=True, is_final=True, fingerprint=Fingerprint((1.0,) * SIZE, (0.0,) * SIZE))
+
+
+def publish(hub: MemoryHub, summary: StateSummary, has_left: bool = False, life_s: float = LIFE_S) -> None:
+    addresses = () if has_left else ("ben:1",)
+    record = Member(RUN.run_id, "ben", addresses, summary.round, 0, hub.now() + life_s, Claims(state=summary))
+    hub.records[RUN.run_id, "ben"] = record
+
+
+@pytest.mark.parametrize(("round", "is_one_model"), [(6, True), (7, False), (12, False)])
+async def test_a_final_model_votes_unless_this_peer_has_trained_far_past_it(
+    tmp_path: Path, round: int, is_one_model: bool
+) -> None:
+    hub = MemoryHub()
+    ann = Script(hub, tmp_path / "ann", RUN)
+    await ann.reach(1)
+    publish(hub, replace(FINAL, round=round), has_left=True)
+    assert await ann.result == is_one_model
+
+
+async def test_a_member_whose_loop_has_ended_early_is_forgotten_by_a_peer_that_trains_on(tmp_path: Path) -> None:
+    hub = MemoryHub()
+    ann = Script(hub, tmp_path / "ann", RUN)
+    await ann.reach(1)
+    publish(hub, replace(FINAL, round=RUN.rounds - 1), has_left=True, life_s=8.0)
+    assert await ann.result
+
+
+async def test_a_rollback_voids_the_final_models_before_it_and_withholds_the_verdict(tmp_path: Path) -> None:
+    hub = MemoryHub()
+    ann = Script(hub, tmp_path / "ann", RUN)
+    await ann.reach(1)
+    publish(hub, replace(FINAL, round=RUN.rounds), has_left=True)
+    await ann.reach(6)
+    members = ann.swarm.node.members
+    assert "ben" in members.quorum.voters
+    members.amendments.current = Amendment(7, rollback=Rollback(7, 1, "0" * 64))
+    ordered_s = runtime.monotonic()
+    assert not await ann.result
+    assert runtime.monotonic() - ordered_s > MIN_PATIENCE_S  # It has waited for the weights.
+    assert not members.quorum.voters and ann.verdict == "unconfirmed"
+
+
+@pytest.mark.parametrize("round_s", [20, 10_000])
+async def test_a_peer_waits_for_a_partner_only_while_that_partner_completes_rounds(
+    tmp_path: Path, round_s: int
+) -> None:
+    hub = MemoryHub()
+    ann = Script(hub, tmp_path / "ann", RUN)
+    await ann.reach(RUN.rounds - 4)
+    began_s = runtime.monotonic()
+    while not (ann.result.done() or (ann.swarm.node.components and ann.swarm.node.components.replica.status.is_final)):
+        publish(hub, StateSummary(min(RUN.rounds - 1, RUN.rounds - 5 + int((runtime.monotonic() - began_s) / round_s))))
+        await asyncio.sleep(1)
+    assert hub.records[RUN.run_id, "ann"].summary.is_final  # Its vote is published at once.
+    last_round_s = 4 * round_s if round_s < MIN_PATIENCE_S else 8
+    assert MIN_PATIENCE_S <= runtime.monotonic() - began_s - last_round_s <= 3 * MIN_PATIENCE_S
+    await ann.stop()

@@ -1,0 +1,283 @@
+"""The outer step and its rule, tested against torch's Nesterov SGD and the documented properties."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch import Tensor
+
+from peer.averaging.delta import MAX_BATCH
+from peer.lm.optim.config import InnerConfig
+from peer.replica.outer_rule import MAX_DIVERGENCE, Conditions, OuterSettings, SwarmSpeeds, adapt
+from peer.replica.outer_step import local_update_norm, momentum_of, outer_step, reset_to_anchor
+from peer.replica.scratch import Scratch
+from peer.replica.state import State, Tensors
+from peer.run.definition import ExchangeConfig, OuterConfig
+
+
+def state_of(weights: Tensors) -> State:
+    return State(weights, anchor={name: weight.detach().clone() for name, weight in weights.items()})
+
+
+def randn(generator: torch.Generator) -> Tensor:
+    return torch.randn(4, 3, generator=generator, dtype=torch.float64)
+
+
+def assert_close(actual: Tensor, expected: Tensor) -> None:
+    torch.testing.assert_close(actual, expected, rtol=1e-10, atol=1e-10)
+
+
+# ---------------------------------------------------------------- against the oracles
+
+
+@given(peers=st.integers(1, 6), gain=st.floats(1.01, 20), exchanges=st.integers(0, 3), seed=st.integers(0, 2**32))
+def test_with_a_lag_of_one_interval_the_mean_of_a_swarm_follows_nesterov_sgd(
+    peers: int, gain: float, exchanges: int, seed: int
+) -> None:
+    generator = torch.Generator().manual_seed(seed)
+    states = [state_of({"x": randn(generator)}) for _ in range(peers)]
+    expected = torch.stack([state.weights["x"] for state in states]).mean(0)
+    oracle = torch.optim.SGD([expected], lr=1, momentum=1 - 1 / gain, nesterov=True)
+    for _ in range(6):
+        updates = torch.stack([randn(generator) for _ in states])
+        expected.grad = -updates.mean(0)
+        oracle.step()
+        for state, update in zip(states, updates, strict=True):
+            state.weights["x"] += update
+            outer_step(state, gain, rate=1.0)
+        for _ in range(exchanges):
+            delta = randn(generator)  # any delta, however stale or lossy
+            for sign, index in zip((1, -1), torch.randint(peers, (2,), generator=generator).tolist(), strict=True):
+                states[index].weights["x"] += sign * delta
+        assert_close(torch.stack([state.weights["x"] for state in states]).mean(0), expected)
+
+
+@pytest.mark.parametrize("gain", [1.0, 1.5, 4.0])
+@pytest.mark.parametrize("rate", [1.0, 1 / 6])
+def test_a_steady_movement_is_multiplied_by_the_gain(gain: float, rate: float) -> None:
+    state = state_of({"x": torch.zeros(4, 3, dtype=torch.float64)})
+    movement = randn(torch.Generator().manual_seed(0))
+    for _ in range(math.ceil(30 * gain / rate)):
+        before = state.weights["x"].clone()
+        state.weights["x"] += movement
+        outer_step(state, gain, rate)
+    assert_close(state.weights["x"] - before, gain * movement)
+
+
+@pytest.mark.parametrize("shape", [(8, 24), (24, 8)])
+def test_the_orthogonalized_momentum_follows_the_polar_factor_of_hidden_matrices_only(shape: tuple[int, int]) -> None:
+    generator = torch.Generator().manual_seed(0)
+    update = (
+        torch.randn(shape, generator=generator)
+        * torch.logspace(0, 1, shape[1])
+        * torch.logspace(0, 1, shape[0])[:, None]
+    )
+    weights = {"h.0.mlp.weight": update.clone(), "h.1.mlp.weight": torch.zeros(shape), "wte.weight": update.clone()}
+    state = State(weights, anchor={name: torch.zeros(shape) for name in weights})
+    outer_step(state, gain=2.0, rate=0.5, orthogonalized=True)
+    left, _, right = torch.linalg.svd(update, full_matrices=False)
+    moved = weights["h.0.mlp.weight"] - update
+    assert float(moved.norm()) == pytest.approx(0.25 * float(update.norm()), rel=1e-4)
+    similarity = [torch.cosine_similarity(each.flatten(), (left @ right).flatten(), 0) for each in (moved, update)]
+    assert similarity[0] > 0.97 > 0.85 > similarity[1]
+    torch.testing.assert_close(weights["wte.weight"], 1.25 * update)
+    torch.testing.assert_close(state.anchor["h.0.mlp.weight"], 0.5 * update)
+    assert not weights["h.1.mlp.weight"].any()
+
+
+def test_a_gain_of_1_preserves_even_negative_zero() -> None:
+    weights = {"x": torch.tensor([-0.0, 1.0]), "scalar": torch.tensor(-0.0)}
+    outer_step(state_of(weights), gain=1.0, rate=0.5)
+    assert torch.signbit(weights["x"]).tolist() == [True, False]
+    assert torch.signbit(weights["scalar"])
+
+
+def test_running_statistics_have_no_momentum() -> None:
+    state = state_of({"norm.running_var": torch.ones(2)})
+    state.weights["norm.running_var"].fill_(0.25)
+    outer_step(state, gain=10.0, rate=1.0)
+    assert state.weights["norm.running_var"].tolist() == [0.25, 0.25]
+    assert local_update_norm(state) == 0
+
+
+def test_non_finite_weights_can_be_recovered_from_the_anchor() -> None:
+    state = state_of({"x": torch.ones(4)})
+    state.weights["x"].copy_(torch.tensor([math.nan, math.inf, -math.inf, 3.0]))
+    outer_step(state, gain=2.0, rate=0.5)
+    assert reset_to_anchor(state).weights["x"].tolist() == [1, 1, 1, 2]
+
+
+# ---------------------------------------------------------------- memory behavior
+
+
+def test_an_outer_step_writes_into_the_live_parameters() -> None:
+    model = torch.nn.Linear(5, 7)
+    state = state_of(dict(model.named_parameters()))
+    places = [parameter.data_ptr() for parameter in model.parameters()]
+    with torch.no_grad():
+        for parameter in model.parameters():
+            parameter.add_(1.0)
+    assert local_update_norm(state) == pytest.approx(math.sqrt(5 * 7 + 7))
+    outer_step(state, gain=4.0, rate=1.0)
+    assert local_update_norm(state) == pytest.approx(0.75 * math.sqrt(5 * 7 + 7))
+    assert [parameter.data_ptr() for parameter in model.parameters()] == places
+    assert all(parameter.requires_grad and parameter.grad_fn is None for parameter in model.parameters())
+
+
+def test_a_scratch_buffer_that_is_smaller_than_the_weights_gives_the_same_step() -> None:
+    weight, anchor = torch.randn(2, 50, 7, generator=torch.Generator().manual_seed(0))
+    whole, chunked = (State({"x": weight.clone()}, {"x": anchor.clone()}) for _ in range(2))
+    outer_step(whole, gain=3.0, rate=0.3)
+    outer_step(chunked, gain=3.0, rate=0.3, scratch=Scratch({"x": torch.empty(64)}))
+    assert chunked.weights["x"].equal(whole.weights["x"]) and chunked.anchor["x"].equal(whole.anchor["x"])
+
+
+def test_the_scratch_buffer_holds_a_batch_of_a_delta() -> None:
+    assert Scratch({"x": torch.empty(10**9, device="meta")}).size >= MAX_BATCH
+
+
+# ---------------------------------------------------------------- the rule
+
+SPEEDS = st.lists(st.floats(1e-3, 1e3), min_size=2, max_size=30)
+CONDITIONS = st.builds(
+    Conditions,
+    speeds=SPEEDS.map(lambda speeds: SwarmSpeeds.of(speeds[0], speeds[1:], len(speeds) - 1)),
+    sweep_steps=st.floats(1e-3, 1e6),
+    round_steps=st.floats(0.1, 1e4),
+    run_steps=st.floats(1, 1e9),
+    inner_momentum=st.floats(0, 0.999),
+    divergence=st.none() | st.floats(0, 1e30),
+)
+AUTO = OuterConfig(max_lr_scale=8)
+START = OuterSettings()
+BRAKED = OuterSettings(gain=4, swarm_lr_scale=0.25)
+
+
+def equal_peers(count: int, sweep_steps: float = 5.0, run_steps: float = 1000.0) -> Conditions:
+    return Conditions(SwarmSpeeds.of(1.0, [1.0], count - 1), sweep_steps, 16, run_steps)
+
+
+def settle(
+    config: OuterConfig,
+    conditions: Conditions,
+    divergence_per_scale: float,
+    start: OuterSettings = START,
+    sweeps: int = 200,
+) -> OuterSettings:
+    """Run the loop on a swarm whose divergence approaches a multiple of f with a time constant of two sweeps."""
+    settings = start
+    divergence = 0.0
+    steps_per_sweep = max(1.0, conditions.sweep_steps)
+    for _ in range(round(sweeps * steps_per_sweep)):
+        divergence += (divergence_per_scale * settings.swarm_lr_scale - divergence) / (2 * steps_per_sweep)
+        settings = adapt(config, settings, replace(conditions, divergence=divergence))
+    return settings
+
+
+@given(CONDITIONS, st.sampled_from([START, BRAKED, OuterSettings(swarm_lr_scale=8)]))
+def test_a_peer_that_is_alone_or_does_not_exchange_trains_plainly(
+    conditions: Conditions, before: OuterSettings
+) -> None:
+    for isolated in (replace(conditions, speeds=SwarmSpeeds()), replace(conditions, sweep_steps=math.inf)):
+        settings = adapt(AUTO, before, isolated)
+        assert (settings.gain, settings.lr_scale, settings.decay_scale) == (1, 1, 1)
+
+
+@given(st.lists(st.floats(0.1, 10), min_size=2, max_size=30))
+def test_every_step_moves_the_mean_equally_far_with_one_gain_and_one_lag(speeds: list[float]) -> None:
+    """The peers take `speeds` steps per second, and exchange the model once in 100 s."""
+    everyone = []
+    for at, speed in enumerate(speeds):
+        swarm = SwarmSpeeds.of(speed, speeds[:at] + speeds[at + 1 :], len(speeds) - 1)
+        conditions = Conditions(swarm, 100 * speed, 1e3 * speed, 1e6 * speed, inner_momentum=0.9)
+        everyone.append((speed, adapt(OuterConfig(max_lr_scale=100), START, conditions)))
+    moves = [ExchangeConfig().work_weight(each.speed_scale * speed) * each.lr_scale for speed, each in everyone]
+    lags_s = [each.lag_steps / speed for speed, each in everyone]
+    for values in (moves, lags_s, [each.gain for _, each in everyone], [each.decay_scale for _, each in everyone]):
+        assert min(values) == pytest.approx(max(values))
+
+
+@pytest.mark.parametrize("peers", [2, 8, 32, 400])
+def test_a_swarm_that_mixes_well_scales_its_steps_by_n_to_the_three_quarters_and_its_decay_by_root_n(
+    peers: int,
+) -> None:
+    settings = settle(OuterConfig(max_lr_scale=100), equal_peers(peers, run_steps=1e6), 0.001)
+    assert settings.gain * settings.lr_scale == pytest.approx(peers**0.75) == settings.max_step_scale
+    assert settings.gain * settings.lr_scale * settings.decay_scale == pytest.approx(math.sqrt(peers))
+    assert min(settings.gain, settings.lr_scale) > 1
+
+
+@pytest.mark.parametrize("sweep_steps", [0.2, 5.0])
+def test_the_loop_first_trades_learning_rate_for_gain_and_then_holds_the_divergence(sweep_steps: float) -> None:
+    conditions = equal_peers(32, sweep_steps, run_steps=40 * max(8, 5 * sweep_steps))  # The gain is limited to 4.
+    ample, moderate, scarce = (settle(AUTO, conditions, each) for each in (0.005, 0.02, 0.4))
+    assert ample.gain < moderate.gain < scarce.gain == 4
+    assert ample.gain * ample.lr_scale == pytest.approx(moderate.gain * moderate.lr_scale) == 32**0.75
+    assert 0.02 * moderate.lr_scale == pytest.approx(moderate.target_divergence, rel=0.01)
+    assert 0.4 * scarce.lr_scale == pytest.approx(MAX_DIVERGENCE, rel=0.01)
+
+
+def test_a_lasting_divergence_leaves_the_steps_of_one_peer_and_is_forgotten_within_twenty_sweeps() -> None:
+    conditions = equal_peers(32)
+    braked = settle(AUTO, conditions, 100.0, sweeps=1000)
+    assert braked.gain * braked.lr_scale == pytest.approx(1)
+    recovered = settle(AUTO, conditions, 0.01, braked, sweeps=20)
+    assert recovered.gain * recovered.lr_scale == pytest.approx(recovered.max_step_scale)
+
+
+def test_the_loop_only_brakes_if_the_learning_rate_may_not_grow() -> None:
+    free, braked = (settle(OuterConfig(), equal_peers(8), each) for each in (0.001, 0.4))
+    assert (free.lr_scale, free.gain) == (1, braked.gain)
+    assert braked.lr_scale == pytest.approx(0.5, rel=0.01)
+
+
+@pytest.mark.parametrize(("run_tokens", "expected"), [(1, 4), (2_500, 2), (10_000, 1), (160_000, 0.25)])
+@pytest.mark.parametrize("slowdown", [1, 4])
+def test_the_total_decay_grows_with_the_root_of_the_fastest_peers_work(
+    run_tokens: int, expected: float, slowdown: int
+) -> None:
+    conditions = Conditions(SwarmSpeeds(slowdown=slowdown), 1.0, 1.0, run_tokens / 10 / slowdown, step_work=10)
+    assert adapt(OuterConfig(weight_decay_tokens=10_000), START, conditions).decay_scale == pytest.approx(expected)
+
+
+def test_peers_with_few_steps_in_the_whole_run_are_weighted_by_their_speed() -> None:
+    def work_weight(speed: float) -> float:
+        settings = adapt(AUTO, START, Conditions(SwarmSpeeds(), speed, round_steps=10 * speed, run_steps=100 * speed))
+        return ExchangeConfig().work_weight(settings.speed_scale * speed)
+
+    assert work_weight(1.0) == pytest.approx(50 * work_weight(1 / 50))
+
+
+def test_a_peer_that_is_slow_because_of_its_small_batches_takes_no_larger_steps() -> None:
+    assert SwarmSpeeds.of(1.0, [8.0], 1).slowdown == 8
+    assert SwarmSpeeds.of(1.0, [8.0], 1, batch_ratio=1 / 8).slowdown == 1
+    assert SwarmSpeeds.of(1.0, [1.0], 1, batch_ratio=8).slowdown == 1
+
+
+@given(CONDITIONS, st.sampled_from([START, BRAKED, OuterSettings(swarm_lr_scale=8)]))
+def test_the_settings_stay_within_their_limits(conditions: Conditions, before: OuterSettings) -> None:
+    settings = adapt(AUTO, before, conditions)
+    assert 1 - 1e-12 <= settings.gain * settings.swarm_lr_scale <= conditions.speeds.total_weight * (1 + 1e-12)
+    assert settings.gain >= 1 >= settings.decay_scale
+    assert settings.lr_scale <= AUTO.max_lr_scale
+    assert 1 <= settings.lag_steps < math.inf
+    assert adapt(OuterConfig(), before, conditions).lr_scale <= 1
+
+
+@given(CONDITIONS)
+def test_explicit_settings_are_kept(conditions: Conditions) -> None:
+    settings = adapt(OuterConfig(gain=3, lag_rounds=20), START, conditions)
+    assert (settings.gain, settings.lag_steps) == (3, max(1, 20 * conditions.round_steps))
+
+
+def test_the_inner_momentum_is_found_in_any_optimizer() -> None:
+    weights = {"h.0.weight": torch.zeros(4, 4, requires_grad=True)}
+    assert momentum_of(torch.optim.SGD(weights.values())) == 0
+    assert momentum_of(torch.optim.SGD(weights.values(), momentum=0.8)) == 0.8
+    assert momentum_of(torch.optim.AdamW(weights.values(), betas=(0.7, 0.999))) == 0.7
+    assert momentum_of(InnerConfig(optimizer="muon", lr=0.01, momentum=0.98).build(weights)) == 0.98

@@ -1,0 +1,126 @@
+"""The organizer's amendments: their learning rate schedules, and daemons that follow them."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+
+from peer.errors import ConfigError
+from peer.monitoring.run_progress import present_round
+from peer.monitoring.status import Status, read_status
+from peer.net.hivemind_node import PORTS_FILE
+from peer.net.records.member import Member
+from peer.run.amendment import Amendment, next_version
+from peer.run.amendment_store import AmendmentStore
+from peer.run.definition import OuterConfig
+from peer.run.organizer import create_run, draft_amendment, organizer_key, sign_and_save, with_finish
+from peer.run.schedule import Kind, ScheduleConfig, amended_lr_factor
+from peer.system.home import Home
+from tests.support.memory_swarm import MemorySwarm, tiny_run
+
+
+@pytest.mark.parametrize("kind", ["cosine", "wsd", "constant"])
+@pytest.mark.parametrize("present", [1, 10, 50, 80])
+def test_early_finish_decays_linearly_from_the_current_rate_even_if_repeated(kind: Kind, present: int) -> None:
+    run, old = tiny_run(rounds=100, schedule=ScheduleConfig(kind, 20, 30, 0.1)), Amendment()
+    for start, length in ((present, 8), (present + 4, 10)):
+        new, rate = with_finish(old, run, start, length), amended_lr_factor(run.schedule, 100, old, start)
+        points = np.arange(start, start + length + 2, 0.5)
+        expected = np.interp(points, [start, start + length], [rate, min(rate, 0.1)])
+        assert [amended_lr_factor(run.schedule, 100, new, float(at)) for at in points] == pytest.approx(expected)
+        assert amended_lr_factor(run.schedule, 100, new, start - 1) <= rate
+        assert new.last_round(100) == start + length
+        old = new
+
+
+def test_no_single_member_determines_the_current_round(tmp_path: Path) -> None:
+    def present(*rounds: int) -> int:
+        members = [Member("run", str(index), ("host:1",), round, 0, 0.0) for index, round in enumerate(rounds)]
+        return present_round(Home(tmp_path), tiny_run(), Amendment(), members, strict=True)
+
+    for lie in (0, 10**9):
+        assert present(5000, 5001, lie) in (5000, 5001)
+        with pytest.raises(ConfigError, match="ambiguous"):
+            present(5000, lie)
+
+
+def test_an_organizer_that_lags_counts_from_the_round_of_the_others(tmp_path: Path) -> None:
+    home, run = Home(tmp_path), tiny_run()
+
+    def present(*rounds: int) -> int:
+        members = [Member("run", str(index), ("host:1",), round, 0, 0.0) for index, round in enumerate(rounds)]
+        return present_round(home, run, Amendment(), members, strict=True)
+
+    status = Status(started="2026-01-01T00:00:00+00:00", round=10)
+    with home.lock("run", "ann"), patch("peer.run.organizer.read_status", return_value=status):
+        assert [present(), present(0, 0, 10), present(10, 12), present(10, 12, 13)] == [10, 10, 12, 12]
+        assert present(10, 10**9, 10**9) == 10 + run.exchange.max_lag
+
+
+@pytest.mark.parametrize("invitation_only", [False, True])
+def test_a_restored_home_has_the_same_ports_and_cannot_erase_earlier_amendments(
+    tmp_path: Path, invitation_only: bool
+) -> None:
+    lost, restored = Home(tmp_path / "lost"), Home(tmp_path / "restored")
+    run = create_run(tiny_run(), lost.path, invitation_only)
+    restored.create()
+    for key in lost.path.glob("*.key"):
+        shutil.copy(key, restored.path)
+    for _ in range(2):
+        again = create_run(tiny_run(), restored.path, invitation_only)
+        assert again.link() == run.link() and again.signature_valid and not again.start_s(Amendment())
+    assert create_run(tiny_run(), lost.path, invitation_only) == run
+    first, placeholder = (AmendmentStore(run, each.amendment(run.run_id)).current for each in (lost, restored))
+    assert placeholder.version < first.version and placeholder.access == first.access
+    assert placeholder.access.is_invitation_only == invitation_only
+    assert (restored.path / PORTS_FILE).read_text() == (lost.path / PORTS_FILE).read_text()
+
+    assert draft_amendment(run, first, confirmed=False, start_over=False).version > first.version
+    for confirmed in (False, True):  # A peer that has joined since the restore confirms the placeholder.
+        with pytest.raises(ConfigError, match="--start-over"):
+            draft_amendment(run, placeholder, confirmed, start_over=False)
+
+
+def test_a_stale_copy_that_reaches_no_peer_does_not_supersede_a_published_amendment() -> None:
+    backup = next_version(1, 1000.0, confirmed=True)
+    published = next_version(backup, 1005.0, confirmed=True)
+    assert backup < next_version(backup, 9999.999, confirmed=False) < published
+    assert next_version(published, 0.0, confirmed=True) > published
+
+
+@pytest.mark.virtual
+async def test_a_finished_run_is_extended_retuned_and_finished_early_and_an_offline_peer_follows(
+    tmp_path: Path,
+) -> None:
+    home = Home(tmp_path / "ann")
+    definition = tiny_run(rounds=2, schedule=ScheduleConfig("constant", 0, 0, 0.1), outer=OuterConfig(max_lr_scale=1))
+    run = create_run(definition, home.path)
+    swarm, store, key = (
+        MemorySwarm(tmp_path, run),
+        AmendmentStore(run, home.amendment(run.run_id)),
+        organizer_key(home, run),
+    )
+    await swarm.join("ben", rounds=1)
+    assert (await swarm.join("ann")).round == 2
+    assert not swarm.events("ann", "amendment")
+
+    sign_and_save(store, Amendment(3, rounds=10**6), key)
+    for name in ("ann", "ben"):
+        swarm.join(name)
+        await swarm.train(3, name)
+
+    sign_and_save(store, replace(store.current, version=4, lr=1e-4), key)
+    await swarm.until(lambda: all(swarm.events(name, "round")[-1]["lr"] == 1e-4 for name in swarm.daemons))
+
+    present = max(swarm.node(name).replica.clock.round for name in swarm.daemons)
+    swarm.members("ann").amendments.sign(with_finish(replace(store.current, version=5), run, present, 8), key)
+    for name, stop in (await swarm.end()).items():
+        assert stop.reason == "finished" and stop.round >= present + 8
+        assert swarm.events(name, "round")[-1]["lr"] == pytest.approx(1e-5)
+        assert [event["version"] for event in swarm.events(name, "amendment")] == [3, 4, 5]
+        assert read_status(Home(tmp_path / name)).rounds == present + 8
