@@ -320,7 +320,7 @@ class NatTraversal:
         self._metadata = ((TICKET_KEY, ticket),)
         self.own_addresses: tuple[str, ...] = ()
         self._transport, self._relay = transport, relay
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[object]] = set()
         self._invitations = asyncio.Semaphore(MAX_INVITATIONS)
         self._answers = asyncio.Semaphore(MAX_ANSWERS)
         self._relay_only: TTLCache[str, None] = TTLCache(REMEMBERED_PEERS, RELAY_ONLY_S)
@@ -528,7 +528,7 @@ class NatTraversal:
         self._track_task(task)
         return with_key(public_key, format_address(LOOPBACK, listener.getsockname()[1]))
 
-    def _track_task(self, task: asyncio.Task[None]) -> None:
+    def _track_task(self, task: asyncio.Task[object]) -> None:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
