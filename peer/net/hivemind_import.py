@@ -3,18 +3,25 @@
 `import hivemind` loads torch (which takes 2.4 s and 200 MB of memory), although a bootstrap node does not need torch.
 The import also changes torch's sharing strategy and the logging configuration of the process. The private copy has none
 of these side effects and can be patched without affecting a program that uses hivemind itself.
+
+Every workaround that depends on how hivemind's files are written is in this module. tests/net/test_hivemind_import.py
+fails if a new version of hivemind defeats one of them.
 """
 
 from __future__ import annotations
 
+import asyncio
 import builtins
+import functools
 import importlib
 import importlib.util
 import logging
 import sys
 from collections.abc import Sequence
+from contextlib import nullcontext
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from types import ModuleType
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 from peer.net.dht_time import dht_time
@@ -67,8 +74,23 @@ class _Importer(SourceFileLoader):
                 super().exec_module(module)
                 # Use the shared DHT clock so that nodes with different system clocks can find each other.
                 namespace["get_dht_time"] = dht_time
+            case ".p2p.p2p_daemon":
+                super().exec_module(module)
+                namespace["asyncio"] = _asyncio_with_new_sessions()
+                # `importlib.resources.path` emits a warning in Python 3.11 and 3.12.
+                namespace["path"] = lambda package, name: nullcontext(Path(package.__path__[0], name))
             case _:
                 super().exec_module(module)
+
+
+def _asyncio_with_new_sessions() -> SimpleNamespace:
+    """Return a stand-in for `asyncio` whose child processes do not receive Ctrl-C.
+
+    p2pd has to outlive an interrupt, so that the peer can withdraw its record. hivemind has no option for that.
+    """
+    spawn = functools.partial(asyncio.create_subprocess_exec, start_new_session=True)
+    subprocess = SimpleNamespace(**vars(asyncio.subprocess) | {"create_subprocess_exec": spawn})
+    return SimpleNamespace(**vars(asyncio) | {"subprocess": subprocess})
 
 
 def _redirect_import(name: str, *args: Any, **kwargs: Any) -> ModuleType:

@@ -21,10 +21,9 @@ import socket
 import tempfile
 import threading
 import time
-import types
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -133,13 +132,6 @@ def _patch_hivemind() -> tuple[Any, Any]:
     node, daemon = import_hivemind("dht.node"), import_hivemind("p2p.p2p_daemon")
     node.DHTProtocol = _limited_protocol(node.DHTProtocol)
     daemon.P2P.DHT_MODE_MAPPING["server"]["connGrace"] = f"{CONNECTION_S}s"
-    # Run p2pd in a separate session so that it does not receive Ctrl-C. This allows the peer to withdraw its record
-    # during shutdown.
-    spawn = functools.partial(asyncio.create_subprocess_exec, start_new_session=True)
-    subprocess = types.SimpleNamespace(**vars(asyncio.subprocess) | {"create_subprocess_exec": spawn})
-    daemon.asyncio = types.SimpleNamespace(**vars(asyncio) | {"subprocess": subprocess})
-    # Replace importlib.resources.path, which emits a warning in Python 3.11 and 3.12.
-    daemon.path = lambda package, name: nullcontext(Path(package.__path__[0], name))
     return node, import_hivemind("p2p.p2p_daemon_bindings.control")
 
 

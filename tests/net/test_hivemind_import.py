@@ -1,4 +1,4 @@
-"""`peer.net.hivemind_node` imports only hivemind's DHT. Uses subprocesses because imports cannot be undone."""
+"""The workarounds with which hivemind is loaded have their effect. Uses subprocesses because imports cannot be undone."""
 
 from __future__ import annotations
 
@@ -8,6 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from peer.net.dht_time import dht_time
+from peer.net.hivemind_import import PACKAGE
+from peer.net.hivemind_node import load_hivemind
+
 
 def run(code: str) -> str:
     """Return the output of a new interpreter with warnings as errors; fail on any stderr output."""
@@ -16,9 +20,9 @@ def run(code: str) -> str:
     return done.stdout
 
 
-def test_a_network_runs_without_torch_and_prints_nothing() -> None:
+def test_a_network_needs_no_torch_prints_nothing_and_shields_p2pd_from_interrupts() -> None:
     code = """
-import asyncio, pathlib, sys, tempfile
+import asyncio, os, pathlib, psutil, sys, tempfile
 from peer.net.identity import Identity
 from peer.net.network import InternetNetwork
 
@@ -27,12 +31,19 @@ async def main():
         network = InternetNetwork(Identity.generate(), pathlib.Path(home))
         await network.start(None)
         print(len(network.bootstraps) > 0)
+        print([os.getsid(child.pid) == child.pid for child in psutil.Process().children()])
         await network.close()
 
 asyncio.run(main())
 print({"torch", "transformers", "numpy", "hivemind"} & set(sys.modules))
 """
-    assert run(code) == "True\nset()\n"
+    assert run(code) == "True\n[True]\nset()\n"
+
+
+def test_every_module_of_hivemind_reads_the_shared_clock() -> None:
+    load_hivemind()
+    modules = [module for name, module in sys.modules.items() if name.startswith(PACKAGE)]
+    assert {vars(module)["get_dht_time"] for module in modules if "get_dht_time" in vars(module)} == {dht_time}
 
 
 @pytest.mark.realtime
