@@ -17,7 +17,7 @@ from peer.replica.model_checks import FrozenGuard, LoadGuard, check_supported, c
 from peer.replica.replica import Offload, Replica
 from peer.replica.state import Tensors, all_finite, copy_tensors, hash_model, state_of
 from peer.replica.validator import EvalFn, Validator, in_eval_mode
-from peer.swarm import Swarm
+from peer.swarm import Swarm, abort, finish
 from peer.system.profiling import profiled
 from peer.system.signals import defer_interrupt
 
@@ -161,7 +161,7 @@ class Optimizer(torch.optim.Optimizer):
         try:
             self._components = self._node.attach(validator)
         except BaseException as error:
-            swarm.abort(error)
+            abort(swarm, error)
             raise
         self._restore_groups()
         if _MODULES in state.extra:
@@ -263,7 +263,7 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             PeerError: If the peer has failed.
         """
-        is_one_model = self._swarm.finish()
+        is_one_model = finish(self._swarm)
         self._load_guard.remove()
         return is_one_model
 

@@ -54,13 +54,12 @@ class Swarm:
 
     The swarm handles peer discovery, NAT traversal, averaging, state downloads and checkpoints.
 
-    Pass the swarm to one `Optimizer`, which opens it, and call `Optimizer.finish` after the training loop.
-    Alternatively, use the swarm as a context manager. If the block trains and exits without an exception or a call to
-    `stop`, it ends like `Optimizer.finish`. A checkpoint is always saved, even after an exception or Ctrl-C. On
-    SIGTERM, and when its terminal is closed, the peer saves and leaves before the signal takes effect.
+    Use the swarm in a ``with`` statement, and pass it to one `Optimizer`. If the block trains and exits without an
+    exception or a call to `stop`, it ends like `Optimizer.finish`. Where a ``with`` statement does not fit, the
+    optimizer opens the swarm, and `Optimizer.finish` closes it. Networking runs in a background thread.
 
-    Networking runs in a background thread, which also works in notebooks. An ``async with`` statement runs it on the
-    current event loop instead. The optimizer must then be created, used and finished in another thread.
+    A checkpoint is always saved, even after an exception or Ctrl-C. On SIGTERM, and when its terminal is closed, the
+    peer saves and leaves before the signal takes effect.
 
     Args:
         run: The definition of a run to start, or the join link of a run to join.
@@ -194,10 +193,6 @@ class Swarm:
         """
         self.node.pause_hooks.append(hook)
 
-    async def wait_stopping(self) -> None:
-        """Wait until the peer starts shutting down. Use this method inside an ``async with`` block."""
-        await self.node.stopping.wait()
-
     def open(self) -> Self:
         """Open the swarm without a ``with`` block, for example to read `run` before building the model.
 
@@ -211,32 +206,6 @@ class Swarm:
             threading._register_atexit(_close_at_exit)  # type: ignore[attr-defined]
             _OPEN[self] = os.getpid()
         return self
-
-    def reopen(self) -> Self:
-        """Like `open`, but a swarm that has been closed is opened again, so that a new optimizer can resume the run."""
-        if self._node is not None and self._node.end is not None and self._background is None and not self._is_scoped:
-            self._node = None
-            self._is_stopped = False
-        return self.open()
-
-    def handle_sigterm(self) -> None:
-        """Save and leave on SIGTERM and SIGHUP, even if a framework has since installed its own handlers."""
-        if self._background is not None:
-            for number in (signal.SIGTERM, signal.SIGHUP):
-                self._background.enter_context(delay_termination(partial(self._terminate, number), number))
-
-    def finish(self) -> bool:
-        """See `Optimizer.finish`."""
-        if self._is_scoped:
-            self.node.finish()
-        else:
-            self._finish_and_close()
-        return self.is_one_model
-
-    def abort(self, error: BaseException) -> None:
-        """Close the swarm after an error, unless a ``with`` block is going to."""
-        if not self._is_scoped:
-            self.close(error)
 
     def close(self, error: BaseException | None = None) -> None:
         """Save a checkpoint and leave the swarm at once, without a final averaging. Repeated calls have no effect.
@@ -285,7 +254,7 @@ class Swarm:
             loop = stack.enter_context(runtime.current().event_loop())
             runtime.wait(asyncio.run_coroutine_threadsafe(self._open_node(), loop))
             self._background = stack.pop_all()
-        self.handle_sigterm()
+        handle_sigterm(self)
 
     def _terminate(self, number: signal.Signals, pass_on: Callable[[], None]) -> None:
         with self._closing:  # The script must not get past `finish` with an unfinished model.
@@ -314,11 +283,6 @@ class Swarm:
             raise
         self.close()
 
-    async def __aenter__(self) -> Self:
-        await self._open_node()
-        self._is_scoped = True
-        return self
-
     async def _open_node(self) -> None:
         if self._node is not None:
             raise ConfigError("a swarm can be opened only once; create a new peer.Swarm")
@@ -345,11 +309,8 @@ class Swarm:
         try:
             await self._node.open()
         except BaseException as error:
-            await self.__aexit__(None, error, None)
+            await run_in_thread("closing", partial(self._close, error))
             raise
-
-    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        await run_in_thread("closing", lambda: self._close(error))
 
     def _close(self, error: BaseException | None) -> None:
         with self._resources:
@@ -382,6 +343,59 @@ class Swarm:
         if self._is_stopped or (fetched := await run_until(stopped, fetch())) is None:
             raise PeerError("the swarm was stopped before the run's definition had arrived; create a new one to join")
         return fetched
+
+
+# ------------------------------------------------------------------ for the optimizer, the integrations and the daemons
+
+
+class AsyncSwarm(Swarm):
+    """A swarm that runs on the caller's event loop, in an ``async with`` statement.
+
+    The optimizer must be created, used and finished in another thread.
+    """
+
+    async def __aenter__(self) -> Self:
+        await self._open_node()
+        self._is_scoped = True
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        await run_in_thread("closing", partial(self._close, error))
+
+    async def wait_stopping(self) -> None:
+        """Wait until the peer starts shutting down."""
+        await self.node.stopping.wait()
+
+
+def reopen(swarm: Swarm) -> Swarm:
+    """Open a swarm even if it has been closed, so that a new optimizer can resume the run."""
+    has_ended = swarm._node is not None and swarm._node.end is not None
+    if has_ended and swarm._background is None and not swarm._is_scoped:
+        swarm._node = None
+        swarm._is_stopped = False
+    return swarm.open()
+
+
+def finish(swarm: Swarm) -> bool:
+    """Run the final averaging, and close the swarm unless a ``with`` block is going to. See `Optimizer.finish`."""
+    if swarm._is_scoped:
+        swarm.node.finish()
+    else:
+        swarm._finish_and_close()
+    return swarm.is_one_model
+
+
+def abort(swarm: Swarm, error: BaseException) -> None:
+    """Close the swarm after an error, unless a ``with`` block is going to."""
+    if not swarm._is_scoped:
+        swarm.close(error)
+
+
+def handle_sigterm(swarm: Swarm) -> None:
+    """Save and leave on SIGTERM and SIGHUP, even if a framework has since installed its own handlers."""
+    if swarm._background is not None:
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            swarm._background.enter_context(delay_termination(partial(swarm._terminate, number), number))
 
 
 def _close_at_exit() -> None:

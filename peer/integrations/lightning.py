@@ -24,7 +24,7 @@ from peer.integrations.options import Options
 from peer.optimizer import Optimizer
 from peer.sampler import derive_seed
 from peer.scheduler import Scheduler, can_follow
-from peer.swarm import Swarm
+from peer.swarm import Swarm, abort, reopen
 
 LOSS_NAMES = ("val_loss", "val/loss", "valid_loss", "validation_loss", "loss")
 """Names under which ``validation_step`` may log or return its loss, in order of preference."""
@@ -65,7 +65,7 @@ class _Hooks:
             )
         *others, last = trainer.optimizers
         eval_fn = self._options.eval_fn or _build_validation(trainer, module, self._options.eval_batches)
-        self._opt = opt = self._options.wrap(self._swarm.reopen(), module, last, eval_fn)
+        self._opt = opt = self._options.wrap(reopen(self._swarm), module, last, eval_fn)
         self._final = FinalModel(opt, module)
         self._changes.set(trainer, "optimizers", [*others, opt])
         for index, other in enumerate(others):
@@ -117,7 +117,7 @@ class _Hooks:
 
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
         self._changes.close()
-        self._swarm.abort(exception)
+        abort(self._swarm, exception)
 
 
 def _count_scheduler_steps(trainer: Any, config: Any) -> float:

@@ -20,7 +20,7 @@ from peer.integrations.options import Options
 from peer.optimizer import Optimizer
 from peer.sampler import derive_seed
 from peer.scheduler import Scheduler, can_follow
-from peer.swarm import Swarm
+from peer.swarm import Swarm, abort, handle_sigterm, reopen
 
 UNLIMITED_STEPS = 10**12
 
@@ -52,10 +52,10 @@ def connect_trainer(trainer: Any, swarm: Swarm, options: Options) -> None:
             logger.warning("resume_from_checkpoint is ignored, because the peer resumes from its home directory")
         try:
             with Changes() as changes:
-                final = _prepare(trainer, swarm.reopen(), options, changes)
+                final = _prepare(trainer, reopen(swarm), options, changes)
                 output = train(**arguments)
         except BaseException as error:
-            swarm.abort(error)
+            abort(swarm, error)
             raise
         final.check()
         return output
@@ -201,7 +201,7 @@ class _FollowRun(TrainerCallback):  # type: ignore[misc]
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if getattr(args, "enable_jit_checkpoint", False) and not state.global_step:
-            self._swarm.handle_sigterm()
+            handle_sigterm(self._swarm)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         completed = self._opt.completed

@@ -18,6 +18,7 @@ from peer.monitoring.status import read_status
 from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.run.definition import ExchangeConfig
 from peer.statesync.blocks import WEIGHT_BITS
+from peer.swarm import AsyncSwarm
 from peer.system.home import Home
 from tests.support.memory_swarm import VIRTUAL_DEADLINE_S
 from tests.support.small_cnn import batch_loss, small_cnn
@@ -33,7 +34,7 @@ class User:
 
     async def join(self, stack: AsyncExitStack, hub: MemoryHub, home: Path, seed: int, measures: bool = False) -> User:
         self.model, self.records, self.batches = small_cnn(seed), list[Any](), iter(range(10**6 * seed, 10**9))
-        swarm = peer.Swarm(
+        swarm = AsyncSwarm(
             RUN, home, organize=False, network=MemoryNetwork(hub, home.name), on_event=self.records.append
         )
         await stack.enter_async_context(swarm)

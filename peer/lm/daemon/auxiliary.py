@@ -11,7 +11,7 @@ from pathlib import Path
 
 import torch
 
-from peer import Run, Swarm
+from peer import Run
 from peer.auxiliary import listen, mix
 from peer.errors import ConfigError
 from peer.events import EventRecord, Stop
@@ -21,6 +21,7 @@ from peer.lm.daemon.trackers import event_listener
 from peer.lm.manifest import Manifest, load_run
 from peer.net.base import Network
 from peer.net.join_link import JoinLink
+from peer.swarm import AsyncSwarm
 from peer.system.files import raise_file_limit
 from peer.system.home import Home
 from peer.system.progress import activity
@@ -58,7 +59,7 @@ async def _run(link: JoinLink, config: Config, on_event: Callable[[EventRecord],
                 return None
             dashboard = running_peer("web", "--home", str(home.path)) if config.web else nullcontext()
             with event_listener(config, run, on_event) as on_record, dashboard:
-                swarm = Swarm(run, home, organize=False, config=config, on_event=on_record, network=network)
+                swarm = AsyncSwarm(run, home, organize=False, config=config, on_event=on_record, network=network)
                 swarm.info.model = run.model if isinstance(run, Manifest) else ""
                 await _mix_until(stopped, swarm)
             return swarm.end
@@ -74,7 +75,7 @@ async def _find_run(network: Network, link: JoinLink, home: Home) -> Run:
     return load_run(home.manifest)
 
 
-async def _mix_until(stopped: asyncio.Event, swarm: Swarm) -> None:
+async def _mix_until(stopped: asyncio.Event, swarm: AsyncSwarm) -> None:
     stopping = asyncio.create_task(stopped.wait())
     stopping.add_done_callback(lambda _: swarm.stop())
     try:

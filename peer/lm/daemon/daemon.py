@@ -10,7 +10,7 @@ from contextlib import closing, nullcontext
 from copy import copy
 from typing import Any
 
-from peer import Optimizer, Swarm
+from peer import Optimizer
 from peer.errors import Unreachable
 from peer.events import EventRecord, Stop
 from peer.lm.daemon.config import Config
@@ -27,6 +27,7 @@ from peer.lm.training.trainer import Trainer
 from peer.monitoring.status import Status, update
 from peer.node.download_limits import DownloadLimits
 from peer.replica.checkpoints import checkpoint_list
+from peer.swarm import AsyncSwarm
 from peer.system.cpu import lower_priority
 from peer.system.files import raise_file_limit
 from peer.system.home import Home
@@ -69,7 +70,7 @@ class Daemon:
         self._config, self._run, self._home, self._workers = config, run, home, workers
         self._on_event = on_event
         self._status = Status()
-        self.swarm = Swarm(run, home, organize=False, config=config, on_event=self._record_event, **options)
+        self.swarm = AsyncSwarm(run, home, organize=False, config=config, on_event=self._record_event, **options)
         self.trainer: Trainer | None = None
         self._is_stopping = self._is_interrupted = False
 
