@@ -48,7 +48,7 @@ def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
         name = key.replace("_", "-")
         for each in value if isinstance(value, list) else [value]:
             words += [f"--{'' if each else 'no-'}{name}"] if isinstance(each, bool) else [f"--{name}", str(each)]
-    message = f"reusing saved options: {shlex.join(words)} (use --forget NAME to clear one)"
+    message = f"reusing saved options: {shlex.join(words)} (edit config.toml, or use --forget NAME to clear one)"
     return Config.load(flags), message if words else ""
 
 

@@ -17,7 +17,7 @@ from typing import Any, TextIO, TypeVar
 import click
 
 from peer.errors import ConfigError
-from peer.lm.daemon.config import MODEL, Config, SavedSettings
+from peer.lm.daemon.config import MODEL, Config, RunInputs
 from peer.lm.definition import Definition
 from peer.lm.machines import parse_group
 from peer.membership import member_list
@@ -79,7 +79,7 @@ def new(file: Path, data: tuple[str, ...], name: str | None, **flags: Any) -> No
     run = replace(run, name=name or run.name, peers=config.peers or run.peers)
     run = replace(run, data=replace(run.data, corpus=data or run.data.corpus))
     home = Home(config.home)
-    saved = SavedSettings.load(home)
+    saved = RunInputs.load(home)
     copies = {path: pin.fingerprint for path, pin in pin_paths(run.data.corpus).items()}
     with _new_file(file) as text:
         home.create()

@@ -79,7 +79,7 @@ class Home:
         self.checkpoints = self.path / "checkpoints"
         self.events = self.path / "events.jsonl"
         self.config = self.path / "config.toml"
-        self.settings = self.path / "settings.json"
+        self.inputs = self.path / "inputs.json"
         self.manifest = self.path / RUN_FILE
         self.definition = self.path / "definition.json"  # see `Run.load_definition`
         self.cache = self.path / "cache"

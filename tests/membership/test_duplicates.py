@@ -41,7 +41,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_whoever_defines_a_run_is_its_organizer_and_resumes_it(arguments: str) -> None:
     run = start("ann", arguments)[1]
     assert is_organizer(Home("ann"), run)
-    Path("ann/settings.json").unlink()
+    Path("ann/inputs.json").unlink()
     assert start("ann", arguments)[1] == start("ann")[1] == run
     assert start("ben", "--run ann/run.toml")[1] == run and not is_organizer(Home("ben"), run)
 

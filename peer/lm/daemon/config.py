@@ -1,7 +1,7 @@
 """Daemon settings.
 
-Values are taken from the following sources, from highest to lowest precedence: the command line, HOME/config.toml,
-remembered options and the defaults.
+Settings come from two places: the command line, and HOME/config.toml, which it overrides. `peer join` writes the options
+that describe this machine to that file, so that they need to be given only once.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
+import tomlkit
 from pydantic import AfterValidator, BeforeValidator, Field
 
 from peer.errors import ConfigError
@@ -30,7 +31,7 @@ REMEMBERED = (
     *("data", "bootstrap", "port", "announce", "relay", "lan", "max_upload", "max_download", "share"),
     *("quota", "max_disk", "hours", "device", "dtype", "compile", "metrics", "log", "listen", "port_mapping"),
 )
-"""Options of `peer join` that are saved in the home folder and reused the next time the peer starts."""
+"""Options of `peer join` that are saved in config.toml and reused the next time the peer starts."""
 
 _RUN_OPTIONS = ("run", "link", "model", "inner", "lora", "load_in_4bit", "serve_base", "tokens", "epochs", "duration")
 
@@ -107,7 +108,7 @@ class Config(SwarmConfig):
 
     @classmethod
     def load(cls, flags: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> Config:
-        """Combine command line options, HOME/config.toml, previously saved options and defaults.
+        """Combine command line options, HOME/config.toml and defaults.
 
         If neither a run nor a model is specified, the run stored in the home directory is resumed.
 
@@ -121,14 +122,10 @@ class Config(SwarmConfig):
         given = _given(flags)
         values = {"home": HOME, **(defaults or {})}
         home = Home(cls.of({"home": given.get("home", values["home"])}).home)
-        written = _read(home.config)
-        if {"run", "link"} & given.keys():
-            # These options may have been written for a different run.
-            for key in _RUN_OPTIONS:
-                written.pop(key, None)
+        written = _applicable(_read(home.config), given)
         if not {"run", "model"} & {*written, *given} and os.path.exists(home.manifest):
             values["run"] = home.manifest
-        values |= {**reused_options(home, flags), **written, **given, "home": home.path}
+        values |= {**written, **given, "home": home.path}
         if {"run", "init", "link"} & values.keys():
             values.setdefault("model", "")
         return cls.of(values)
@@ -140,57 +137,82 @@ class Config(SwarmConfig):
 
 
 @dataclass(frozen=True)
-class SavedSettings:
-    """Settings that persist across restarts and are stored in HOME/settings.json.
+class RunInputs:
+    """What a home's run was made from, so that a changed input is noticed. It is stored in HOME/inputs.json.
 
     Attributes:
-        options: Command line options, with all paths converted to absolute paths.
         fingerprints: Last known fingerprint of each local source that the user has specified, keyed by absolute path.
         request: Hash of the options that were used to create the stored run.
     """
 
-    options: dict[str, Any] = field(default_factory=dict)
     fingerprints: dict[str, str] = field(default_factory=dict)
     request: str = ""
 
     @classmethod
-    def load(cls, home: Home) -> SavedSettings:
-        """Load the settings saved in a home directory, or return empty settings if there are none.
+    def load(cls, home: Home) -> RunInputs:
+        """Load the record of a home, or return an empty one if there is none.
 
         Raises:
-            ConfigError: If the settings file is corrupt.
+            ConfigError: If the file is damaged.
         """
-        if not os.path.exists(home.settings):
+        if not os.path.exists(home.inputs):
             return cls()
         try:
-            return toml.validate(cls, dict(json.loads(toml.read(home.settings))))
+            return toml.validate(cls, dict(json.loads(toml.read(home.inputs))))
         except (ConfigError, ValueError, TypeError) as error:
-            raise ConfigError(f"'{home.settings}' is damaged ({error}); delete it and re-enter your options") from error
+            raise ConfigError(f"'{home.inputs}' is damaged ({error}); delete it, and pass --data again") from error
 
     def save(self, home: Home) -> None:
-        """Write the settings atomically if they have changed.
+        """Write the record atomically if it has changed.
 
         Raises:
-            ConfigError: If the settings file cannot be read or written.
+            ConfigError: If the file cannot be read or written.
         """
         with home.checked_access():
             if self != self.load(home):
-                files.write_atomically(home.settings, json.dumps(asdict(self), indent=2).encode())
+                files.write_atomically(home.inputs, json.dumps(asdict(self), indent=2).encode())
 
 
 def reused_options(home: Home, flags: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the remembered options that are not overridden by the command line or config.toml."""
-    replaced = {*_given(flags), *_read(home.config), *(["bootstrap"] if flags.get("link") else [])}
-    saved = SavedSettings.load(home).options
-    return {name: saved[name] for name in REMEMBERED if name in saved and name not in replaced}
+    """Return the remembered options that the command line does not override."""
+    written = _applicable(_read(home.config), _given(flags))
+    return {name: written[name] for name in REMEMBERED if name in written}
 
 
 def options_to_remember(config: Config, flags: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options to save for the next time the peer starts, excluding those set in config.toml."""
-    home = Home(config.home)
-    lists = {"data": tuple(map(source.absolute, config.data)), "bootstrap": config.bootstrap}
-    values, names = reused_options(home, flags) | _given({**flags, **lists}), {*REMEMBERED} - {*_read(home.config)}
-    return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items() if name in names}
+    """Return the options of the command line that are saved for the next start, with absolute paths."""
+    given = _given(flags)
+    if "data" in given:
+        given["data"] = [source.absolute(each) for each in config.data]
+    if {"bootstrap", "link"} & given.keys():
+        given["bootstrap"] = list(config.bootstrap)
+    return {name: given[name] for name in REMEMBERED if name in given}
+
+
+def write_options(home: Home, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Set options in HOME/config.toml, or remove those that are None. Comments and all other lines are kept.
+
+    Returns:
+        The previous values of these options, with which the change can be undone.
+
+    Raises:
+        ConfigError: If the file cannot be read or written.
+    """
+    text = toml.read(home.config) if os.path.exists(home.config) else ""
+    try:
+        previous = toml.parse(text)
+    except ConfigError as error:
+        raise ConfigError(f"'{home.config}': {error}") from error
+    document = tomlkit.parse(text)
+    for name, value in options.items():
+        if value is None:
+            document.pop(name, None)
+        else:
+            document[name] = value
+    if document.unwrap() != previous:
+        with home.checked_access():
+            files.write_atomically(home.config, document.as_string().encode())
+    return {name: previous.get(name) for name in options}
 
 
 def forget_options(home: Home, names: Collection[str], data: Collection[str]) -> None:
@@ -199,11 +221,21 @@ def forget_options(home: Home, names: Collection[str], data: Collection[str]) ->
     If `names` includes "data", the saved fingerprints of the data sources are also removed, so that modified files are
     accepted.
     """
-    saved = SavedSettings.load(home)
+    write_options(home, dict.fromkeys(names))
+    inputs = RunInputs.load(home)
     paths = {each.location for each in source.parse(data) if "data" in names}
-    options = {name: value for name, value in saved.options.items() if name not in names}
-    fingerprints = {path: value for path, value in saved.fingerprints.items() if path not in paths}
-    SavedSettings(options, fingerprints, saved.request).save(home)
+    fingerprints = {path: value for path, value in inputs.fingerprints.items() if path not in paths}
+    RunInputs(fingerprints, inputs.request).save(home)
+
+
+def _applicable(written: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values of config.toml without those that the command line replaces, or that describe another run."""
+    replaced = set(given)
+    if {"run", "link"} & given.keys():
+        replaced.update(_RUN_OPTIONS)
+    if "link" in given:
+        replaced.add("bootstrap")
+    return {name: value for name, value in written.items() if name not in replaced}
 
 
 def _given(flags: Mapping[str, Any]) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from threading import Thread
 from typing import Any
 
 from peer.errors import ConfigError
-from peer.lm.daemon.config import Config, SavedSettings
+from peer.lm.daemon.config import Config, write_options
 from peer.lm.daemon.startup import requested_run
 from peer.lm.data import huggingface, source
 from peer.lm.data.formats import SourceUnavailable
@@ -79,7 +79,7 @@ def fall_back_to_demo(config: Config, options: Mapping[str, Any]) -> Config:
     demo = home.demo(run.run_id)
     demo.create()
     run.store(demo)
-    replace(SavedSettings.load(home), options={key: options[key] for key in options.keys() - {"data"}}).save(home)
+    write_options(home, {name: value for name, value in options.items() if name != "data"})
     rule = "=" * 80
     logger.warning(
         f"{rule}\nDEMO ONLY: dataset {names} cannot be reached ({problem}).\n"

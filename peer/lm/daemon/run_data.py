@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from peer.errors import ConfigError
-from peer.lm.daemon.config import Config, SavedSettings
+from peer.lm.daemon.config import Config, RunInputs
 from peer.lm.data import source
 from peer.lm.data.batch_size import fit_batch
 from peer.lm.data.loader import SourceLoader, estimate_tokens, pin_commit
@@ -189,7 +189,7 @@ def select_data(config: Config, run: Manifest) -> DataSources:
     own = tuple(each.moved(pinned.get(each.where, each.where)) for each in source.parse(config.data))
     given = source.parse(own)
     needed = {pin.fingerprint for pin in run.data.pins}
-    saved = [path for path, value in SavedSettings.load(Home(config.home)).fingerprints.items() if value in needed]
+    saved = [path for path, value in RunInputs.load(Home(config.home)).fingerprints.items() if value in needed]
     copies: dict[str, str] = {}  # Maps fingerprints to paths.
     for path in dict.fromkeys([*(each.location for each in given if each.local), *saved]):
         if needed - copies.keys():

@@ -17,7 +17,7 @@ from typing import Any
 
 from peer import create_run
 from peer.errors import ConfigError
-from peer.lm.daemon.config import Config, SavedSettings
+from peer.lm.daemon.config import Config, RunInputs, write_options
 from peer.lm.daemon.download import download_base, download_run
 from peer.lm.daemon.run_data import MissingData, complete_run, pin_corpus, pin_paths, plan_length, select_data
 from peer.lm.device import expected_backend
@@ -50,7 +50,7 @@ def open_run(
     Raises:
         PeerError: If the run or its data cannot be found, or if the home directory is in use or belongs to another run.
     """
-    saved, is_new = SavedSettings.load(home), not home.manifest.exists()
+    saved, is_new = RunInputs.load(home), not home.manifest.exists()
     with ExitStack() as stack:
         with tempfile.TemporaryDirectory(prefix="peer-link-") as folder:
             run, paths = _resolve_run(config, home, Path(folder))
@@ -59,7 +59,8 @@ def open_run(
             fingerprints = saved.fingerprints | _check_unchanged(paths, run, saved, home)
             request = saved.request if config.run == home.manifest else _hash_request(config)
             # Save the settings first, so that the options and data of a stored run are always recorded.
-            SavedSettings(dict(options), fingerprints, request).save(home)
+            RunInputs(fingerprints, request).save(home)
+            previous_options = write_options(home, options)
             run.store(home)
         try:
             run = Manifest.load(home.manifest)
@@ -81,6 +82,7 @@ def open_run(
                     if is_new and config.link is None:
                         home.manifest.unlink()
                     saved.save(home)
+                    write_options(home, previous_options)
             raise
 
 
@@ -94,7 +96,7 @@ def requested_run(config: Config) -> Manifest:
             machine is too small for a new run with --init.
     """
     home = Home(config.home)
-    if os.path.exists(home.manifest) and SavedSettings.load(home).request == _hash_request(config):
+    if os.path.exists(home.manifest) and RunInputs.load(home).request == _hash_request(config):
         return _stored_run(home)
     if config.run == home.manifest and config.init is not None and not _stored_run(home).is_pretrained:
         raise ConfigError(f"--init starts a new run, but '{home.path}' contains a run; use a new folder with --home")
@@ -215,7 +217,7 @@ def _check_length(config: Config, run: Manifest, home: Home) -> None:
             )
 
 
-def _check_unchanged(sources: tuple[str, ...], run: Manifest, saved: SavedSettings, home: Home) -> dict[str, str]:
+def _check_unchanged(sources: tuple[str, ...], run: Manifest, saved: RunInputs, home: Home) -> dict[str, str]:
     """Return the fingerprints of the local sources, keyed by path.
 
     Raises:

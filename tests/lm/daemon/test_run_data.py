@@ -68,7 +68,7 @@ async def test_runs_on_different_data_stay_apart_and_a_restart_keeps_the_data(tm
     assert any("begins: x = x + 1" in message for message in swarm.messages)
 
 
-@pytest.mark.parametrize("unwritten", [(), ("run.toml",), ("run.toml", "settings.json")])
+@pytest.mark.parametrize("unwritten", [(), ("run.toml",), ("run.toml", "inputs.json")])
 def test_the_same_command_resumes_the_organizers_run_wherever_it_was_killed(unwritten: tuple[str, ...]) -> None:
     _, run = start("ann", "--model gpt-nano --data code.txt")
     for name in unwritten:
@@ -129,14 +129,17 @@ def test_the_hash_of_a_terabyte_file_reads_only_samples() -> None:
     assert pin_files("code.txt").fingerprint != before.fingerprint
 
 
-def test_saved_options_rank_below_the_command_line_and_the_config_file() -> None:
+def test_options_are_saved_in_the_config_file_which_the_user_may_edit() -> None:
     first, _ = start("ann", "--run t.toml --hours 22:00-07:00 --max-upload 1Mbit --no-lan --port 5 --rounds 2 --json")
     assert start("ann")[0] == replace(first, run=first.home / "run.toml", rounds=None, json=False)
-    Path("ann/config.toml").write_text("port = 6")
+    file = Path("ann/config.toml")
+    file.write_text(file.read_text().replace("22:00", "23:00") + "web = true  # my note\n")
     assert start("ann", "--port 7 --forget max-upload")[0].port == 7
     config, _ = start("ann")
-    assert (config.port, config.max_upload, config.hours) == (6, None, first.hours)
+    assert (config.port, config.max_upload, config.web) == (7, None, True)
+    assert config.hours == Config.of({"hours": "23:00-07:00"}).hours
     assert start("ann", "--forget all")[0].hours is None
+    assert file.read_text().strip() == "web = true  # my note"
 
 
 def test_failed_start_does_not_bind_the_home_to_a_run() -> None:
@@ -151,7 +154,7 @@ def test_home_of_another_run_or_with_a_corrupted_file_is_refused() -> None:
     for arguments in ("--model gpt-10m", "--init out"):
         with pytest.raises(ConfigError, match="with --home"):
             start("ann", arguments)
-    for name, advice in (("run.toml", "remove that file"), ("settings.json", "delete it")):
+    for name, advice in (("run.toml", "remove that file"), ("inputs.json", "delete it")):
         Path("ann", name).write_text("{{")
         with pytest.raises(ConfigError, match=advice):
             start("ann", "--model gpt-nano")
