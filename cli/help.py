@@ -17,6 +17,10 @@ from peer.system.home import HOME
 F = TypeVar("F", bound=Callable[..., Any])
 
 WIDTH = 100
+CONTEXT: dict[str, Any] = {"max_content_width": WIDTH, "help_option_names": ["-h", "--help"]}
+
+SHOWS_ALL = "peer.help_all"
+"""The key in `click.Context.meta` that selects the complete help of a `BriefCommand`."""
 
 
 class Option(click.Option):
@@ -56,6 +60,37 @@ class Command(click.Command):
         for heading, records in groups.items():
             with formatter.section(heading):
                 formatter.write_dl(records)
+
+
+class BriefCommand(Command):
+    """A command whose --help shows what most users need, and whose --help-all shows everything.
+
+    Args:
+        brief: The description that --help shows.
+        common: The names of the options that --help lists.
+    """
+
+    def __init__(self, *args: Any, brief: str, common: Sequence[str], **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        text = "Show all options, such as those that define a new run."
+        self.params.append(
+            Option(["--help-all"], is_flag=True, is_eager=True, expose_value=False, callback=_show_all, help=text)
+        )
+        by_name = {each.name: each for each in self.params}
+        arguments = [each for each in self.params if isinstance(each, click.Argument)]
+        options = [by_name[name] for name in (*common, "help_all")]
+        self._brief = click.Command(self.name, params=[*arguments, *options], help=brief, add_help_option=False)
+
+    def get_help(self, ctx: click.Context) -> str:
+        """Return the brief help, unless the complete one was requested."""
+        return super().get_help(ctx) if ctx.meta.get(SHOWS_ALL) else self._brief.get_help(ctx)
+
+
+def _show_all(context: click.Context, parameter: click.Parameter, is_given: bool) -> None:
+    if is_given:
+        context.meta[SHOWS_ALL] = True
+        click.echo(context.get_help())
+        context.exit()
 
 
 def refuse_empty(name: str, values: Sequence[object]) -> None:

@@ -1,4 +1,4 @@
-"""Commands that inspect or control a local peer: status, pause, resume, id, checkpoints and web."""
+"""Commands that inspect or control a local peer: status, pause, resume and web."""
 
 from __future__ import annotations
 
@@ -25,12 +25,18 @@ COLUMNS = ("round", "age", "validation loss", "kept as", "size", "folder")
 @click.command(name="status", cls=Command)
 @home_option
 @option("--json", "as_json", is_flag=True, help="Print the status as a JSON object.")
-def status_command(home: str | None, as_json: bool) -> None:
+@option("--checkpoints", is_flag=True, help="List the checkpoints instead, newest first.")
+def status_command(home: str | None, as_json: bool, checkpoints: bool) -> None:
     """Show the round, loss, exchanges and traffic of the local peer.
 
     The status is read from the peer's event log, so this command also works for a stopped peer and shows why it
-    stopped.
+    stopped. The --checkpoint option of other commands accepts any round or folder that --checkpoints lists.
     """
+    if checkpoints and as_json:
+        raise click.UsageError("Specify either --checkpoints or --json, but not both.")
+    if checkpoints:
+        _list_checkpoints(_used_home(home))
+        return
     found = read_status(Home(home or HOME).or_demo())
     if as_json:
         click.echo(json.dumps(asdict(found)))
@@ -69,48 +75,6 @@ def resume_command(home: str | None) -> None:
         click.echo(f"The peer is not running; {owner.start_advice}")
 
 
-@click.command(name="id", cls=Command)
-@home_option
-def id_command(home: str | None) -> None:
-    """Print this machine's peer id.
-
-    The id is derived from the key stored in the home folder. If no key exists, a new key is generated.
-    """
-    from peer.net.identity import Identity
-
-    owner = Home(home or HOME)
-    owner.create()
-    click.echo(Identity.load(owner.path).peer_id)
-
-
-@click.command(name="checkpoints", cls=Command)
-@home_option
-def checkpoints_command(home: str | None) -> None:
-    """List the local peer's checkpoints, newest first.
-
-    The --checkpoint option of other commands accepts "latest", "best", "replaced", or any round number or folder from
-    this list.
-    """
-    owner = _used_home(home)
-    found = checkpoint_list.entries(owner.path)
-    managed, best = [entry for entry in found if entry.managed], retention.current_best(found)
-    plan = dict(zip(managed, retention.plan_retention(managed, math.inf), strict=True))
-    rows = [COLUMNS]
-    for entry in found:
-        why = (", ".join(plan[entry]) or "history") if entry.managed else "pinned"
-        age = duration(max(0.0, time.time() - entry.time))
-        rows.append((str(entry.round), age, _format_loss(entry, best), why, size(entry.size_bytes), entry.path.name))
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows if found else ():
-        click.echo("  ".join(map(str.ljust, row, widths)).rstrip())
-    total = size(sum(entry.size_bytes for entry in found))
-    click.echo(f"{counted(len(found), 'checkpoint')}, {total}, in '{owner.checkpoints}'.")
-    for path in checkpoint_list.unreadable_paths(owner.path):
-        click.echo(f"'{path}' is damaged or from another version of peerloom; delete it if you do not need it.")
-    if best is not None and not owner.is_library:
-        click.echo(f"Export the best checkpoint with: peer export best-model --checkpoint best{owner.option}")
-
-
 @click.command(name="web", cls=Command)
 @link_argument
 @home_option
@@ -131,6 +95,26 @@ def web_command(link: str | None, home: str | None, host: str, port: int | None)
         serve_run(JoinLink.parse(link), host, port)
     else:
         serve_home(Home(home or HOME).or_demo(), host, port)
+
+
+def _list_checkpoints(owner: Home) -> None:
+    found = checkpoint_list.entries(owner.path)
+    managed, best = [entry for entry in found if entry.managed], retention.current_best(found)
+    plan = dict(zip(managed, retention.plan_retention(managed, math.inf), strict=True))
+    rows = [COLUMNS]
+    for entry in found:
+        why = (", ".join(plan[entry]) or "history") if entry.managed else "pinned"
+        age = duration(max(0.0, time.time() - entry.time))
+        rows.append((str(entry.round), age, _format_loss(entry, best), why, size(entry.size_bytes), entry.path.name))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows if found else ():
+        click.echo("  ".join(map(str.ljust, row, widths)).rstrip())
+    total = size(sum(entry.size_bytes for entry in found))
+    click.echo(f"{counted(len(found), 'checkpoint')}, {total}, in '{owner.checkpoints}'.")
+    for path in checkpoint_list.unreadable_paths(owner.path):
+        click.echo(f"'{path}' is damaged or from another version of peerloom; delete it if you do not need it.")
+    if best is not None and not owner.is_library:
+        click.echo(f"Export the best checkpoint with: peer export best-model --checkpoint best{owner.option}")
 
 
 def _format_loss(entry: CheckpointEntry, best: CheckpointEntry | None) -> str:

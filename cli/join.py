@@ -21,7 +21,7 @@ from peer.system.signals import exit_process
 from peer.system.units import counted, describe_epoch, quantity, size
 
 from .help import (
-    Command,
+    BriefCommand,
     examples,
     link_argument,
     model_option,
@@ -54,7 +54,10 @@ def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
 
 @click.command(
     name="join",
-    cls=Command,
+    cls=BriefCommand,
+    brief="Join a run and train until it ends or you press Ctrl-C.\n\n"
+    "LINK is the join link that the organizer gave you. To resume, run `peer join` again; your options are saved.",
+    common=("max_upload", "quota", "hours", "device", "data", "home", "web"),
     epilog=examples(
         "peer join peerloom:3vQB7B6MrGQZaxCuFg4oh...",
         "peer join --model gpt-125m",
@@ -79,14 +82,14 @@ def command(**flags: Any) -> None:
     """Join a swarm and train until the run ends or you press Ctrl-C.
 
     LINK is the run's join link, or a personal invitation. It identifies the run, lists some of its peers and admits
-    you, so keep it private. To keep it out of the process list, pass - instead, and paste it or pipe it in.
-    Without a link, specify the run with the options below. Unless they
-    select an unmodified preset, they start a new run with you as its organizer, and others need your join link.
+    you, so keep it private. To keep it out of the process list, pass - instead, and paste it or pipe it in. Without a
+    link, specify the run with the options below. Unless they select an unmodified preset, they start a new run with you
+    as its organizer, and others need your join link.
 
     A new peer first downloads the current state from another peer. Training continues even if no other peer is
-    reachable. Ctrl-C saves a checkpoint and exits. To resume, run the same command again, or just `peer join`. The home
-    directory stores the run's definition along with the data, limit, network and device options. Options can also be
-    set in HOME/config.toml. Each daemon needs its own home directory.
+    reachable. Ctrl-C saves a checkpoint and exits. To resume, run the same command again, or just `peer join`. The
+    data, limit, network and device options are saved in HOME/config.toml, where you can also set any other option. Each
+    daemon needs its own home directory.
     """
     config, reused = load_config(flags)
     printer = Printer(sys.stdout)

@@ -25,29 +25,20 @@ from peer.system.signals import (
     repeating_lost_interrupts,
 )
 
-from .help import WIDTH
+from .help import CONTEXT, WIDTH
 
-HOME_COMMANDS = ("status", "web", "pause", "resume", "checkpoints", "id")
-"""Commands that are defined as `NAME_command` in `home.py`.
+SECTIONS = {
+    "For volunteers": ("doctor", "join", "status", "top", "web", "pause", "resume", "service"),
+    "For organizers": ("run", "preview", "auxiliary", "bootstrap"),
+    "Using the model": ("generate", "export", "eval"),
+    "Experiments": ("swarm", "simulate", "benchmark"),
+}
+"""The commands, by the heading under which --help lists them."""
 
-Every other command is defined as `command` in `NAME.py`.
-"""
-MODEL_COMMANDS = ("export", "eval", "generate")
-COMMANDS = (
-    "join",
-    "preview",
-    "top",
-    *HOME_COMMANDS,
-    "doctor",
-    "benchmark",
-    "service",
-    *MODEL_COMMANDS,
-    "bootstrap",
-    "auxiliary",
-    "run",
-    "swarm",
-    "simulate",
-)
+COMMANDS = tuple(name for names in SECTIONS.values() for name in names)
+
+HOME_COMMANDS = ("status", "web", "pause", "resume")
+"""Commands that are defined as `NAME_command` in `home.py`. Every other one is defined as `command` in `NAME.py`."""
 
 USER_ERROR, INTERNAL_ERROR, TEMPORARY_ERROR, INTERRUPTED = 1, 70, 75, 130
 """Exit statuses for a user error, an internal error, a temporary failure and an interruption."""
@@ -61,7 +52,7 @@ value of 15,000, the throughput of four gpt-nano peers sharing two cores was red
 
 
 class Commands(click.Group):
-    """A command group that imports its subcommands lazily and lists them in the order of `COMMANDS`."""
+    """A command group that imports its subcommands lazily and lists them by `SECTIONS`."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names of all subcommands."""
@@ -75,6 +66,16 @@ class Commands(click.Group):
         command: click.Command = getattr(import_module(f".{module}", __package__), name)
         return command
 
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the subcommands under the headings of `SECTIONS`."""
+        width = max(map(len, COMMANDS))
+        for heading, names in SECTIONS.items():
+            commands = {name: command for name in names if (command := self.get_command(ctx, name))}
+            with formatter.section(heading):
+                formatter.write_dl(
+                    [(name.ljust(width), each.get_short_help_str(WIDTH)) for name, each in commands.items()]
+                )
+
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
@@ -85,7 +86,7 @@ class Commands(click.Group):
         return super().resolve_command(ctx, args)
 
 
-@click.group(name="peer", cls=Commands, context_settings={"max_content_width": WIDTH})
+@click.group(name="peer", cls=Commands, context_settings=CONTEXT)
 @click.version_option(__version__, prog_name="peer", message="%(prog)s %(version)s")
 def group() -> None:
     """Train a model together with other volunteers over ordinary internet connections."""

@@ -29,7 +29,6 @@ from peer.net.join_link import MAX_BOOTSTRAPS, JoinLink
 from peer.net.link_scope import describe_scope, shareable
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Member
-from peer.run.access import ORGANIZER
 from peer.run.amendment import MAX_LR, MAX_ROUNDS, MIN_LR, Amendment
 from peer.run.amendment_store import AmendmentStore
 from peer.run.definition import Run
@@ -248,7 +247,7 @@ def appoint(address: str, start_over: bool, **flags: Any) -> None:
 
     An auxiliary peer averages with all members over a fast connection, which speeds up a run whose members have slow
     uplinks. It also becomes the run's bootstrap node and relay. HOST is the server's public name or IP address. The
-    server must accept connections on PORT (default: 7700) and the port after it. To dismiss it, use `peer run revoke`.
+    server must accept connections on PORT (default: 7700) and the port after it. To dismiss it, use `peer run block`.
     """
     host, port = parse_announce(address)
     if port == MAX_PORT:
@@ -269,44 +268,25 @@ def appoint(address: str, start_over: bool, **flags: Any) -> None:
     click.echo(lines[0])
 
 
-@command.command(name="revoke", cls=Command)
-@click.argument("names", nargs=-1, required=True, metavar="NAME...")
-@_start_over
-@_options
-def revoke(names: tuple[str, ...], start_over: bool, **flags: Any) -> None:
-    """Revoke the invitations of members. Their peers leave the swarm within a minute."""
-    from peer.run.organizer import with_blocked
-
-    def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
-        revoked = {peer_id: name for peer_id, name in old.access.members.items() if name in {*names} - {ORGANIZER}}
-        if unknown := [name for name in names if name not in revoked.values()]:
-            raise ConfigError(f"'{unknown[0]}' has no valid invitation; list them with: peer run show{home.option}")
-        if not old.access.is_invitation_only:
-            click.echo(f"They can return under another id until you run: peer run amend --invitation-only{home.option}")
-        return replace(old, access=with_blocked(old.access, revoked, is_blocked=True))
-
-    _publish(flags, revise, start_over, f"{counted(len(set(names)), 'invitation')} revoked")
-
-
 @command.command(name="block", cls=Command)
-@click.argument("peers", nargs=-1, required=True, metavar="PEER-ID...")
+@click.argument("peers", nargs=-1, required=True, metavar="NAME|PEER-ID...")
 @_start_over
 @_options
 def block(peers: tuple[str, ...], start_over: bool, **flags: Any) -> None:
-    """Block peers from the run. Blocked peers stop training within a minute.
+    """Exclude members or peers from the run. They stop training within a minute.
 
-    A connected peer can be identified by the first 8 characters of its id. Unless the run is invitation-only, its owner
-    can return under a new id.
+    Blocking a NAME revokes that member's invitation. A connected peer can be identified by the first 8 characters of
+    its id. Unless the run is invitation-only, its owner can return under a new id.
     """
     _change_blocked(flags, peers, True, start_over)
 
 
 @command.command(name="unblock", cls=Command)
-@click.argument("peers", nargs=-1, required=True, metavar="PEER-ID...")
+@click.argument("peers", nargs=-1, required=True, metavar="NAME|PEER-ID...")
 @_start_over
 @_options
 def unblock(peers: tuple[str, ...], start_over: bool, **flags: Any) -> None:
-    """Admit blocked peers again."""
+    """Admit blocked members or peers again."""
     _change_blocked(flags, peers, False, start_over)
 
 
@@ -449,10 +429,13 @@ def _change_blocked(flags: dict[str, Any], peers: tuple[str, ...], is_blocked: b
     from peer.run.organizer import own_peer_id, resolve_peer_id, with_blocked
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
+        names = old.access.members if is_blocked else old.access.invited
         known = {*(each.peer_id for each in connected), *old.access.blocked, *old.access.invited}
-        ids = {resolve_peer_id(peer, known) for peer in peers}
+        ids = {resolve_peer_id(peer, known, names) for peer in peers}
         if is_blocked and own_peer_id(home) in ids:
             raise ConfigError(f"the local peer cannot be blocked; stop it instead, or run: peer pause{home.option}")
+        if is_blocked and not old.access.is_invitation_only:
+            click.echo(f"They can return under another id until you run: peer run amend --invitation-only{home.option}")
         return replace(old, access=with_blocked(old.access, ids, is_blocked))
 
     summary = f"{counted(len(set(peers)), 'peer')} {'blocked' if is_blocked else 'unblocked'}"

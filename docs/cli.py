@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from peer.cli.help import WIDTH
+from peer.cli.help import CONTEXT, SHOWS_ALL, WIDTH
 from peer.cli.main import COMMANDS, group
 
 HEAD = """# Command line
@@ -22,7 +22,8 @@ ended, but its model [was not confirmed](concepts.md#verdicts) to be the swarm's
 
 def reference() -> str:
     """Return docs/cli.md."""
-    root = click.Context(group, info_name="peer", terminal_width=WIDTH)
+    root = click.Context(group, info_name="peer", terminal_width=WIDTH, **CONTEXT)
+    root.meta[SHOWS_ALL] = True
     pages = [_page("peer", group, root)]
     for name in COMMANDS:
         found = group.get_command(root, name)

@@ -75,7 +75,10 @@ def test_every_command_of_the_runbook_has_its_effect(tmp_path: Path) -> None:
             if "--finish-in" in step.command:
                 shell.until("ann", lambda log: "serving" in log)
         assert not effects
-        assert "validation" in outputs["peer status --home ann"] and "best" in outputs["peer checkpoints --home ann"]
+        assert (
+            "validation" in outputs["peer status --home ann"]
+            and "best" in outputs["peer status --checkpoints --home ann"]
+        )
         assert "this run has finished" in shell.until("cat", lambda log: "stopped" in log)
         shell.stop_peers()
     rounds = [event for event in event_log.read(tmp_path / "ben" / "events.jsonl") if event["event"] == "round"]

@@ -62,7 +62,7 @@ def appoint(access: AccessList, run: Run, home: Home, host: str, port: int) -> t
     names = [AUXILIARY, *(f"{AUXILIARY} {number}" for number in range(2, MAX_AUXILIARIES + 1))]
     same = [name for name in names if known.get(name, "").startswith(f"{transport}/")]
     if (name := next(iter(same + [each for each in names if each not in access.members.values()]), None)) is None:
-        raise ConfigError(f"a run can have {MAX_AUXILIARIES} auxiliary peers; dismiss one with: peer run revoke NAME")
+        raise ConfigError(f"a run can have {MAX_AUXILIARIES} auxiliary peers; dismiss one with: peer run block NAME")
     access, links = invite(access, run, home, [name])
     identity = links[name].identity
     assert identity is not None

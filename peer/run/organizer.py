@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TypeVar
@@ -157,20 +157,26 @@ def own_peer_id(home: Home) -> str:
     return Identity.load(home.path).peer_id if os.path.exists(home.identity_key) else ""
 
 
-def resolve_peer_id(peer: str, known: Collection[str]) -> str:
-    """Expand a unique prefix of a known peer id to the full id. A full id is returned unchanged.
+def resolve_peer_id(peer: str, known: Collection[str], names: Mapping[str, str]) -> str:
+    """Return the full id of a peer that is given by its member's name, its id, or a unique prefix of a known id.
+
+    Args:
+        peer: What the user has typed.
+        known: The ids that a prefix may stand for.
+        names: The names of members, keyed by peer id.
 
     Raises:
-        ConfigError: If `peer` is neither a full peer id nor a unique prefix of a known id.
+        ConfigError: If `peer` does not identify exactly one peer.
     """
     if PEER_ID.fullmatch(peer):
         return peer
-    found = [each for each in known if each.startswith(peer)] if len(peer) >= SHORT_ID else []
+    named = [peer_id for peer_id, name in names.items() if name == peer]
+    found = named or [each for each in known if each.startswith(peer) and len(peer) >= SHORT_ID]
     if len(found) == 1:
         return found[0]
     raise ConfigError(
-        f"'{peer}' is not a peer id (32 letters and digits) or a unique prefix of a known id; list the known peers "
-        "with: peer run show"
+        f"'{peer}' is not the name of one member, a peer id (32 letters and digits) or a unique prefix of a known id; "
+        "list them with: peer run show"
     )
 
 

@@ -69,7 +69,7 @@ class Recovery:
             if state is not None and state.is_finite:
                 await loader.restore(state, "anchor" if source == "anchor" else "checkpoint", "non-finite", why)
                 return
-        advice = f"; list the available checkpoints with: peer checkpoints{loader.home.option}"
+        advice = f"; list the available checkpoints with: peer status --checkpoints{loader.home.option}"
         raise ConfigError(
             f"training diverged again after restoring an earlier state: {why}. Check the data and the hardware, try "
             f"float32, or lower the learning rate{advice if checkpoint_list.newest(loader.home.path) else ''}"

@@ -67,7 +67,7 @@ class CheckpointLoader:
             if entry.generation < min_generation:
                 raise ConfigError(
                     f"checkpoint '{entry.path}' predates the organizer's rollback; export it, or choose a later one: "
-                    f"peer checkpoints{self.home.option}"
+                    f"peer status --checkpoints{self.home.option}"
                 )
             return checkpoint.read(entry.path, self._run_id)
 

@@ -34,7 +34,7 @@ def test_a_library_run_is_inspected_and_amended(tmp_path: Path) -> None:
     page = HomePage(home).figures()
     assert page["samples"] is None
     assert all("images/s" in shown for shown in (invoke("status"), invoke("top"), page["peers"]["columns"]))
-    for line in ("pause", "resume", "checkpoints", "run show", f"run unblock {other}", f"run block {other}"):
+    for line in ("pause", "resume", "status --checkpoints", "run show", f"run unblock {other}", f"run block {other}"):
         invoke(line)
     invoke("run amend --rounds 9")
     invoke("run rollback latest --lr 0.001")

@@ -122,6 +122,14 @@ def test_a_slow_command_writes_to_a_pipe_before_it_imports_torch(arguments: list
     assert "loading torch" in done.stdout + done.stderr
 
 
+def test_the_help_of_join_fits_a_screen_and_leads_to_all_options(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run("join", "-h") == 0
+    brief = capsys.readouterr().out
+    assert len(brief.splitlines()) <= 30 and "--max-upload" in brief and "--help-all" in brief and "--lora" not in brief
+    assert run("join", "--help-all") == 0
+    assert "--lora" in capsys.readouterr().out
+
+
 def test_the_reference_matches_the_current_help() -> None:
     assert (ROOT / "docs" / "cli.md").read_text() == reference(), "run: make docs"
 
@@ -169,7 +177,7 @@ def test_usage_error_prints_one_sentence_and_creates_no_files(
 
 def test_peer_without_a_command_prints_help_and_fails(capsys: pytest.CaptureFixture[str]) -> None:
     assert run() == 2
-    assert "Commands:" in capsys.readouterr().err
+    assert "For volunteers:" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

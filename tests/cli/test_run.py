@@ -97,7 +97,7 @@ def test_fifty_members_get_one_identity_each_until_it_is_revoked() -> None:
     first = names[0]
     assert invite(first) == {first: ids[first]}
     assert f"{ids[first]}  not connected  ({first})\n" in run("show", "--run", "a.toml")
-    run("revoke", first, "--run", "a.toml")
+    run("block", first, "--run", "a.toml")
     renewed = invite(first)[first]
     assert [stored().check(each) is None for each in (ids[first], renewed, ids[names[1]])] == [False, True, True]
 
@@ -149,11 +149,11 @@ def test_the_organizers_own_peer_cannot_be_blocked() -> None:
 
 
 def test_a_connected_peer_can_be_named_by_the_first_8_characters_of_its_id() -> None:
-    assert resolve_peer_id(BEN[:8], [CAT, BEN]) == BEN
-    assert resolve_peer_id(CAT, [BEN]) == CAT
+    assert resolve_peer_id(BEN[:8], [CAT, BEN], {}) == BEN
+    assert resolve_peer_id(CAT, [BEN], {}) == resolve_peer_id("Cat", [BEN], {CAT: "Cat"}) == CAT
     for unclear, known in ((BEN[:7], [BEN]), (BEN[:8], [CAT]), ("a" * 8, ["a" * 31 + "b", "a" * 32])):
         with pytest.raises(ConfigError, match="peer run show"):
-            resolve_peer_id(unclear, known)
+            resolve_peer_id(unclear, known, {})
 
 
 def test_a_run_from_a_manifest_keeps_its_settings(folder: Path) -> None:
@@ -204,8 +204,7 @@ def test_file_error_leaves_no_home_behind(folder: Path) -> None:
         (["invite", "Ada", "--run", "a.toml"], "a link needs an address"),
         (["invite", "Ada", "Ada", "--run", "a.toml"], "listed twice"),
         (["invite", "<b>", "--run", "a.toml"], "cannot be a member's name"),
-        (["revoke", "Ada", "--run", "a.toml"], "'Ada' has no valid invitation"),
-        (["block", "ben", "--run", "a.toml"], "'ben' is not a peer id .32 letters and digits"),
+        (["block", "ben", "--run", "a.toml"], "'ben' is not the name of one member, a peer id .32 letters and digits"),
         (["amend", "--run", "a.toml"], "specify --lr"),
         (
             ["amend", "--rounds", "20", "--finish-in", "2", "--run", "a.toml"],
@@ -311,7 +310,7 @@ def test_a_token_budget_is_raised_or_replaced_by_rounds() -> None:
 def test_commands_that_need_no_model_load_neither_torch_nor_the_network() -> None:
     run("new", "a.toml", "--tokens", "1B", "--data", "moby-dick")
     Manifest.load(Path("a.toml")).store(Home("home"))
-    commands = [["run", "amend", "--lr", "0.001"], ["run", "block", BEN], ["run", "show"], ["checkpoints"], ["id"]]
+    commands = [["run", "amend", "--lr", "0.001"], ["run", "block", BEN], ["run", "show"], ["status", "--checkpoints"]]
     code = f"""
 import sys
 from peer.cli.main import group

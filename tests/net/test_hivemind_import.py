@@ -1,4 +1,4 @@
-"""The workarounds with which hivemind is loaded have their effect. Uses subprocesses because imports cannot be undone."""
+"""The workarounds with which hivemind is loaded have their effect. Imports cannot be undone, hence the subprocesses."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Daemon settings.
 
-Settings come from two places: the command line, and HOME/config.toml, which it overrides. `peer join` writes the options
-that describe this machine to that file, so that they need to be given only once.
+Settings come from two places: the command line, and HOME/config.toml, which it overrides. `peer join` writes the
+options that describe this machine to that file, so that they need to be given only once.
 """
 
 from __future__ import annotations

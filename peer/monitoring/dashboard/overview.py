@@ -91,7 +91,7 @@ def _describe_end(status: Status, home: str) -> tuple[str, str]:
         return "The peer has trained the rounds that it was asked for. Continue with:", f"peer join{home}"
     if status.stopped and status.stopped.reason == "finished":
         if status.is_library:
-            return "All rounds are done. List the checkpoints with:", f"peer checkpoints{home}"
+            return "All rounds are done. List the checkpoints with:", f"peer status --checkpoints{home}"
         return "All rounds are done. Export the model for transformers with:", f"peer export OUT{home}"
     why = "The peer was asked to stop." if status.stopped else "The peer was killed, or its machine was shut down."
     if status.is_auxiliary:

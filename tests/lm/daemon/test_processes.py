@@ -95,7 +95,7 @@ def test_invitations_work_without_the_organizer_admit_one_peer_each_and_can_be_r
     assert not swarm.events("twin", "start")
     assert re.search(r"at round \d+  \(Cat Lee\)", run_peer("run", "show", "--home", ann).stdout)
 
-    assert "1 invitation revoked" in run_peer("run", "revoke", "Ben", "--home", ann).stdout
+    assert "1 peer blocked" in run_peer("run", "block", "Ben", "--home", ann).stdout
     swarm.until(lambda: swarm.events("ben", "pause"))
     swarm.until(lambda: swarm.events("cat", "round")[-1]["peers"] == 0)
     assert "revoked" in run_peer("status", "--home", swarm.folder / "ben").stdout
