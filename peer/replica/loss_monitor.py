@@ -50,9 +50,10 @@ class ValidationMonitor:
         if loss <= with_margin(self.best.loss, TOLERANCE):
             self.alarms = frozenset()
             return self.best
-        # Larger steps raise both losses, whereas overfitting lowers the training loss.
+        # Larger steps raise both losses, whereas overfitting opens a gap that is larger than the training loss's noise.
+        has_gap = with_margin(training_loss, TOLERANCE) < self.best.loss
         has_training_loss_risen = training_loss > self._best_training_loss
-        if training_loss < self.best.loss < self._recent[0] < previous < loss and not has_training_loss_risen:
+        if self.best.loss < self._recent[0] < previous < loss and has_gap and not has_training_loss_risen:
             self.alarms |= {"overfitting"}
         if loss > with_margin(self.best.loss if training_loss >= self.best.loss else min(self._recent), SPIKE):
             self.alarms |= {"loss-spike"}
