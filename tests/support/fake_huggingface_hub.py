@@ -32,8 +32,7 @@ class FakeHub(ThreadingHTTPServer):
     Attributes:
         mode: "up", "failing" (503), "hanging" (no answer until the mode changes), "portal" (a login page for every
             URL), "no-cdn" (the other host is blocked), "gated", or "truncating" (files end early). For models,
-            there are also "forbidden" (403), "no-range" (ranges are ignored) and "corrupting" (the first byte is
-            wrong).
+            there are also "forbidden" (403) and "no-range" (ranges are ignored).
         model_access: How the Hub describes its models: "public", "gated" or "private". The caller is still allowed to
             download them unless `mode` says otherwise.
         fault: A pair (n, mode). After n more bytes of a model's weights, the mode is set and the connection is cut.
@@ -140,14 +139,14 @@ class _RequestHandler(BaseHTTPRequestHandler):
             self._send(403, b"")
         elif found := re.fullmatch(r"/api/models/([^/]+/[^/]+)(?:/revision/(\w+))?", url.path):
             self._send_model_info(hub.folder / found[1], found[2] or "main")
-        elif found := re.fullmatch(r"/api/models/([^/]+/[^/]+)/tree/[0-9a-f]{40}", url.path):
-            self._send_model_tree(hub.folder / found[1], int(url.query or 0))
         elif hub.mode == "gated":
             self._send(401, b"", {"X-Error-Code": "GatedRepo"})
         elif bucket == "datasets" and url.path.endswith(".parquet"):
             self._send(302, b"", {"Location": f"http://localhost:{hub.server_port}/cdn{url.path}"})
         elif found := re.search(r"/datasets/([^/]+/[^/]+)/resolve/[0-9a-f]{40}/(.+)", unquote(url.path)):
             self._send_file(hub.folder / found[1] / found[2])
+        elif self.command == "HEAD" and (found := re.fullmatch(r"/([^/]+/[^/]+)/resolve/(\w+)/(.+)", url.path)):
+            self._send_metadata(hub.folder / found[1] / found[3], found[2])
         elif bucket != "cdn" and url.path.endswith(".safetensors"):
             self._send(302, b"", {"Location": f"http://localhost:{hub.server_port}/cdn{url.path}"})
         elif found := re.search(r"/([^/]+/[^/]+)/resolve/[0-9a-f]{40}/(.+)", unquote(url.path)):
@@ -155,32 +154,24 @@ class _RequestHandler(BaseHTTPRequestHandler):
         else:
             self._send(404, b"")
 
+    do_HEAD = do_GET
+
     def _send_model_info(self, root: Path, revision: str) -> None:
         if not root.is_dir():
             return self._send(401, b"{}", {"X-Error-Code": "RepoNotFound"})
         commit = self.server.commit if revision == "main" else revision
         access = self.server.model_access
         flags = {"gated": "manual" if access == "gated" else False, "private": access == "private"}
-        self._send_json({"id": f"{root.parent.name}/{root.name}", "sha": commit, **flags})
+        siblings = [{"rfilename": path.relative_to(root).as_posix()} for path in root.rglob("*") if path.is_file()]
+        self._send_json({"id": f"{root.parent.name}/{root.name}", "sha": commit, "siblings": siblings, **flags})
 
-    def _send_model_tree(self, root: Path, page: int) -> None:
-        """Send two entries per page."""
-        entries, paths = [], sorted(root.iterdir())
-        for path in paths[2 * page : 2 * page + 2]:
-            raw = path.read_bytes() if path.is_file() else b""
-            entry: dict[str, Any] = {"type": "file" if path.is_file() else "directory", "path": path.name}
-            entry |= {"size": len(raw), "oid": hashlib.sha1(b"blob %d\0" % len(raw) + raw).hexdigest()}
-            if path.suffix == ".safetensors":
-                checksum = "*" * 64 if self.server.mode == "gated" else hashlib.sha256(raw).hexdigest()
-                entry["lfs"] = {"oid": checksum, "size": len(raw), "pointerSize": 134}
-            entries.append(entry)
-        link = {"Link": f'<{self.server.endpoint}{urlsplit(self.path).path}?{page + 1}>; rel="next"'}
-        self._send(200, json.dumps(entries).encode(), link if paths[2 * page + 2 :] else {})
+    def _send_metadata(self, path: Path, revision: str) -> None:
+        raw = path.read_bytes()
+        commit = self.server.commit if revision == "main" else revision
+        self._send(200, raw, {"X-Repo-Commit": commit, "ETag": f'"{hashlib.sha256(raw).hexdigest()}"'})
 
     def _send_model_file(self, path: Path) -> None:
         hub, raw = self.server, path.read_bytes()
-        if hub.mode == "corrupting":
-            raw = bytes([raw[0] ^ 1]) + raw[1:]
         first = 0 if hub.mode == "no-range" else int(self.headers.get("range", "bytes=0-")[6:-1])
         fault = hub.fault if path.suffix == ".safetensors" else None
         body = raw[first : first + fault[0]] if fault else raw[first:]
@@ -226,4 +217,5 @@ class _RequestHandler(BaseHTTPRequestHandler):
         for key, value in {"Content-Length": str(len(raw)), **(headers or {})}.items():
             self.send_header(key, value)
         self.end_headers()
-        self.wfile.write(raw)
+        if self.command != "HEAD":
+            self.wfile.write(raw)

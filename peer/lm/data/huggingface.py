@@ -25,7 +25,7 @@ from pydantic import BaseModel, Field, ValidationError
 from peer.errors import ConfigError
 from peer.lm.data.formats import SourceUnavailable
 from peer.lm.data.source import File, Format, HubDataset, content_by_name
-from peer.lm.models.hub import REQUEST_TIMEOUT_S, network_errors, reason
+from peer.lm.models.hub_client import REQUEST_TIMEOUT_S, network_errors, reason
 from peer.system.files import disk_error_advice
 from peer.system.progress import activity
 from peer.system.units import size

@@ -6,15 +6,13 @@ import logging
 import re
 from functools import cache
 from pathlib import Path
-from typing import Any
 
 from peer.errors import ConfigError
+from peer.lm.models.hub_client import REQUEST_TIMEOUT_S, network_errors, set_request_timeout
 
 HUB = "hf:"
-REQUEST_TIMEOUT_S = 60.0
 
 _NAME = re.compile(r"hf:((?:[\w.-]+/)?[\w.-]+)(?:@([\w.-]+))?", re.ASCII)
-_MAX_REASON_LENGTH = 160
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +45,7 @@ def local_folder(folder: Path, wait: bool = True, with_weights: bool = True) -> 
     name = _NAME.fullmatch(str(folder))
     if name is None:
         raise ConfigError(f"'{folder}' is not a valid Hub model; use hf:OWNER/NAME, such as hf:openai-community/gpt2")
-    from peer.lm.models.hub_download import WEIGHTS, ModelDownload  # huggingface_hub is slow to load.
+    from peer.lm.models.hub_download import WEIGHTS, download_model  # huggingface_hub is slow to load.
     from peer.lm.models.tokenizer import COMPANIONS, FILE
 
     set_request_timeout()
@@ -56,7 +54,7 @@ def local_folder(folder: Path, wait: bool = True, with_weights: bool = True) -> 
     if with_weights:
         wanted += [WEIGHTS, "*.safetensors.index.json"]
     logger.info("looking up %s on the Hugging Face Hub", name[1])
-    return ModelDownload(name[1], name[2] or "main", wanted, wait).run()
+    return download_model(name[1], name[2] or "main", wanted, wait)
 
 
 @cache
@@ -71,32 +69,3 @@ def is_public(model: Path) -> bool:
     except errors:
         return False
     return info.gated is False and not info.private
-
-
-@cache
-def set_request_timeout() -> None:
-    """Apply `REQUEST_TIMEOUT_S` to all Hub requests, many of which have no timeout by default."""
-    import huggingface_hub
-
-    def set_timeout(request: Any) -> None:
-        given = request.extensions.get("timeout", {})
-        request.extensions["timeout"] = {phase: seconds or REQUEST_TIMEOUT_S for phase, seconds in given.items()}
-
-    default = huggingface_hub.get_session()
-    hooks = default.event_hooks | {"request": [*default.event_hooks["request"], set_timeout]}
-    huggingface_hub.set_client_factory(lambda: type(default)(event_hooks=hooks, follow_redirects=True, timeout=None))
-
-
-def network_errors() -> tuple[type[BaseException], ...]:
-    """Return the exception types that huggingface_hub raises for network failures."""
-    from huggingface_hub.errors import HfHubHTTPError
-
-    # Different versions of huggingface_hub use different HTTP libraries, whose errors do not derive from OSError.
-    http = tuple(each for each in HfHubHTTPError.__mro__ if each.__module__.partition(".")[0] in ("httpx", "httpx2"))
-    return (OSError, *http)
-
-
-def reason(error: BaseException) -> str:
-    """Return an error's message as a single line, truncated if it is too long."""
-    text = " ".join(str(error).split()) or type(error).__name__
-    return text if len(text) <= _MAX_REASON_LENGTH else text[: _MAX_REASON_LENGTH - 3] + "..."

@@ -26,6 +26,7 @@ from torch import Tensor, nn
 
 from peer.errors import ConfigError
 from peer.lm.models import causal_lm, hub, quantization
+from peer.lm.models.hub_client import reason
 from peer.lm.models.redistribution import Serving, choose_serving
 
 WEIGHTS_FILE, PREFIX = "adapter_model.safetensors", "base_model.model."
@@ -120,7 +121,7 @@ class LoraConfig:
             with warnings.catch_warnings(action="ignore"):
                 peft.inject_adapter_in_model(config, model)
         except ValueError as error:
-            raise ConfigError(f"peft cannot adapt this model ({hub.reason(error)}); omit --lora") from error
+            raise ConfigError(f"peft cannot adapt this model ({reason(error)}); omit --lora") from error
         for name, weight in causal_lm.trained_parameters(model).items():
             owner, _, key = name.rpartition(".")
             setattr(model.get_submodule(owner), key, nn.Parameter(torch.zeros_like(weight, dtype=torch.float32)))
