@@ -81,6 +81,26 @@ def check_codec(backend: Backend, folder: Path) -> Result:
     return Result("pass" if left.status == decoding.status == "pass" else "fail", f"{left.detail}, {decoding.detail}")
 
 
+def check_codec_sizes(model: str, backend: Backend, folder: Path) -> Result:
+    """Encode a slice of a preset on the device and decode it on the CPU, and the reverse. FFT kernels vary by size."""
+    run = Manifest.preset(model)
+    shapes = shapes_of(trained_parameters(build_model(run.config, run.seed)))
+    layout = SlicedModel(shapes, run.exchange.codec).layout([0])
+    errors = []
+    for encoder, decoder in ((backend.device, CPU), (CPU, backend.device)):
+        a = {name: torch.randn(shape, device=encoder) for name, shape in shapes.items()}
+        replies = []
+        for batch in layout.batches:
+            b = torch.zeros(batch.shape, device=encoder)
+            encoded = batch.codec.encode(batch.gather(a), batch.codec.sketch(b, SEED), SEED)
+            replies.append(batch.codec.reply(b, encoded, SEED))
+        decoded = {name: torch.zeros(shape, device=decoder) for name, shape in shapes.items()}
+        Delta(layout, b"".join(replies), SEED).add_(1.0, decoded)
+        found, expected = (torch.cat([each.gather(x).cpu().flatten() for each in layout.batches]) for x in (decoded, a))
+        errors.append(_distance(found, expected))
+    return compare("distance left", float(np.max(errors)), MAX_DISTANCE_LEFT)
+
+
 def check_resuming(backend: Backend, folder: Path) -> Result:
     """Check that a peer continues from its checkpoint as if it had not left."""
 

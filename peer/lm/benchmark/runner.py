@@ -89,6 +89,7 @@ def list_checks(backend: Backend) -> Iterator[tuple[str, Check]]:
     yield "resuming from a checkpoint", partial(correctness.check_resuming, exact)
     models = MODELS if is_gpu else (CPU_MODEL,)
     for model in models:
+        yield f"sizes of {model} in the codec", partial(correctness.check_codec_sizes, model, exact)
         yield f"training {model}", partial(speed.measure_training, model, backend)
     yield f"exchanges of {models[0]}", partial(speed.measure_exchanges, models[0], backend)
     pair = (eager, _choose_second(eager))

@@ -11,8 +11,11 @@ from typing import Any
 import pytest
 import torch
 
+from peer.averaging.delta import Delta
+from peer.lm.benchmark.correctness import check_codec_sizes
 from peer.lm.benchmark.results import Result, compare, write_report
 from peer.lm.benchmark.runner import run_checks
+from peer.lm.device import Backend
 from tests.support.faults import crash
 from tests.support.process_swarm import run_peer
 
@@ -20,6 +23,14 @@ from tests.support.process_swarm import run_peer
 @pytest.mark.parametrize(("value", "status"), [(0.1, "pass"), (0.2, "fail"), (math.nan, "fail")])
 def test_a_value_passes_only_within_its_limit(value: float, status: str) -> None:
     assert compare("error", value, 0.1).status == status
+
+
+def test_the_codec_is_verified_at_the_sizes_of_a_preset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    check = partial(check_codec_sizes, "gpt-nano", Backend(torch.device("cpu")), tmp_path)
+    assert check().status == "pass"
+    add = Delta.add_
+    monkeypatch.setattr(Delta, "add_", lambda delta, factor, weights: add(delta, 2 * factor, weights))
+    assert check().status == "fail"
 
 
 def test_a_report_contains_no_path_address_or_key() -> None:
