@@ -154,6 +154,7 @@ class Optimizer(torch.optim.Optimizer):
         swarm.info.model = swarm.info.model or type(model).__name__
         swarm.info.parameters = sum(each.numel() for each in model.parameters())
         replica.state_hooks.append(self._collect_extra_state)
+        replica.load_hooks.append(self._repair_other_optimizers)
         validator = Validator(replica, eval_fn, self._node.events.write, lambda: in_eval_mode(model), swarm.home)
         validator.private_eval_fn = private_eval_fn
         validator.default_dataset = swarm.peer_id
@@ -456,14 +457,16 @@ class Optimizer(torch.optim.Optimizer):
             self._has_warned = True
         return result
 
-    def _collect_extra_state(self) -> dict[str, Any]:
-        """Return what a checkpoint needs besides the replica's own state, without copying tensors."""
+    def _repair_other_optimizers(self) -> None:
+        """Zero the non-finite state of registered optimizers, which would corrupt the weights again after a recovery."""
         for other in self._registered.values():
-            # Zero out non-finite optimizer state, which would otherwise corrupt the weights after recovery.
             if isinstance(other, torch.optim.Optimizer):
                 for value in (each for slots in other.state.values() for each in slots.values()):
                     if isinstance(value, Tensor) and not value.is_sparse:
                         value.nan_to_num_(0.0, 0.0, 0.0)
+
+    def _collect_extra_state(self) -> dict[str, Any]:
+        """Return what a checkpoint needs besides the replica's own state, without copying tensors."""
         extra = {name: each.state_dict() for name, each in self._registered.items()}
         if modules := {key: each for key, each in self._model.state_dict().items() if key.endswith("_extra_state")}:
             extra[_MODULES] = modules

@@ -96,6 +96,7 @@ class Replica:
     Attributes:
         step_hooks: Functions that are called after each inner step, while its gradients are available.
         state_hooks: Functions whose results are added to `State.extra` in checkpoints.
+        load_hooks: Functions that are called after another state has been loaded.
         listeners: Functions that are called whenever the status has changed other than by a step.
         weights_status: See `ReplicaStatus.weights`.
         revision: See `ReplicaStatus.revision`.
@@ -119,6 +120,7 @@ class Replica:
         self.clock = RoundClock(run, state, now)
         self.lock = WeightsLock(self.device)
         self.step_hooks: list[Callable[[], None]] = []
+        self.load_hooks: list[Callable[[], None]] = []
         self.state_hooks: list[Callable[[], dict[str, Any]]] = []
         self.listeners: list[Callable[[], None]] = []
         self.limits = self.clock.limits
@@ -554,7 +556,10 @@ class Replica:
         for (slot, name), value in sources.items():
             placed = reused[slot, name].copy_(value) if (slot, name) in reused else new[slot, name]
             self.optimizer.state[own.weights[name]][slot] = placed
-        self.weights_status, self.revision = "trained", self.revision + 1
+        for hook in self.load_hooks:
+            hook()
+        self.weights_status = "trained"
+        self.revision += 1
         self._steps_since_outer = 0
         self.clock.begin_round(keep_deadline=True)
         self.reopen()
