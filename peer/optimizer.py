@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Protocol
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
@@ -18,12 +19,16 @@ from peer.replica.replica import Offload, Replica
 from peer.replica.state import Tensors, all_finite, copy_tensors, hash_model, state_of
 from peer.replica.validator import EvalFn, Validator, in_eval_mode
 from peer.swarm import Swarm, abort, finish
+from peer.system import runtime
 from peer.system.profiling import profiled
 from peer.system.signals import defer_interrupt
 
 logger = logging.getLogger(__name__)
 
 _GROUPS, _MODULES = "peer.param_groups", "peer.module_extra_state"
+
+_PLACES: WeakKeyDictionary[Swarm, tuple[int, str]] = WeakKeyDictionary()
+"""The thread in which each swarm is trained, and its run id."""
 
 MAX_SKIPPED_STEPS = 100
 """Number of consecutive steps with non-finite gradients that a GradScaler may skip before training fails."""
@@ -137,6 +142,7 @@ class Optimizer(torch.optim.Optimizer):
         self._inner = optimizer
         self._swarm = swarm.open()
         self._node = swarm.node
+        _warn_of_shared_thread(swarm)
         self._initial_groups = [dict(group) for group in optimizer.param_groups]
         self._registered: dict[str, Stateful] = {}
         self._has_warned = False
@@ -499,3 +505,14 @@ class Optimizer(torch.optim.Optimizer):
         self._frozen_guard.check(self._replica.revision)
         with self._replica.lock.for_update():
             make_contiguous(self._model, self._inner)
+
+
+def _warn_of_shared_thread(swarm: Swarm) -> None:
+    """Warn if the calling thread already trains another peer of the same run."""
+    place = runtime.current().thread_id(), swarm.run.run_id
+    if any(other is not swarm and other.end is None and each == place for other, each in list(_PLACES.items())):
+        logger.warning(
+            "this thread already trains a peer of this run. At the end of the run, each would wait for the other until "
+            "it gives up; train each peer in its own thread or process"
+        )
+    _PLACES[swarm] = place

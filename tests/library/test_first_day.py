@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 import peer
-from peer.net.memory_network import MemoryHub
+from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.system.home import Home
 from tests.support.messages import collect_messages
 from tests.support.script import Script
@@ -55,3 +56,18 @@ def test_a_data_worker_without_a_main_guard_is_told_about_the_guard(tmp_path: Pa
     with Home(tmp_path).lock("run", "ann"):
         done = subprocess.run([sys.executable, "-c", code, tmp_path], capture_output=True, text=True, check=False)
     assert '__name__ == "__main__"' in done.stderr.splitlines()[-1]
+
+
+def test_friends_who_list_their_classes_differently_do_not_share_a_run() -> None:
+    lists = (["cat", "dog", "eel"], ["dog", "eel"], ["dog", "cat", "eel"])
+    assert len({replace(RUN, task={"classes": each}).run_id for each in lists}) == len(lists)
+
+
+@pytest.mark.parametrize(("second_run", "warnings"), [("friends", 1), ("other", 0)])
+def test_two_peers_of_one_run_in_one_thread_are_warned(tmp_path: Path, second_run: str, warnings: int) -> None:
+    messages = collect_messages()
+    with ExitStack() as stack:
+        for name, run in (("ann", RUN), ("ben", replace(RUN, name=second_run))):
+            swarm = peer.Swarm(run, tmp_path / name, organize=False, network=MemoryNetwork(MemoryHub(), name))
+            peer.Optimizer(stack.enter_context(swarm), model := nn.Linear(4, 4), torch.optim.SGD(model.parameters()))
+    assert sum("its own thread or process" in each for each in messages) == warnings
