@@ -464,7 +464,7 @@ class Optimizer(torch.optim.Optimizer):
         return result
 
     def _repair_other_optimizers(self) -> None:
-        """Zero the non-finite state of registered optimizers, which would corrupt the weights again after a recovery."""
+        """Zero the non-finite state of registered optimizers, which would corrupt the recovered weights."""
         for other in self._registered.values():
             if isinstance(other, torch.optim.Optimizer):
                 for value in (each for slots in other.state.values() for each in slots.values()):

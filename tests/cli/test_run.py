@@ -327,6 +327,11 @@ print(sorted({{"torch", "transformers", "grpc"}} & set(sys.modules)))
     assert stored().current.lr == 0.001 and allowed() == [True, False, True]
 
 
+def test_a_forecast_without_machines_calls_them_an_example() -> None:
+    result = CliRunner().invoke(command, ["forecast", "--model", "gpt-nano"], catch_exceptions=False)
+    assert "an example, since none were given" in result.output
+
+
 def test_the_stored_definition_has_the_id_and_the_schedule_of_the_manifest() -> None:
     run("new", "a.toml", "--tokens", "1B", "--data", "moby-dick")
     (manifest := Manifest.load(Path("a.toml"))).store(Home("home"))

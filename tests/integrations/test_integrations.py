@@ -196,6 +196,13 @@ def test_transformers_trains_with_a_restart_as_it_does_without_a_swarm(tmp_path:
     assert values(records, "validation", "loss")[-1] == pytest.approx(plain.evaluate()["eval_loss"], rel=1e-3)
 
 
+def test_a_connected_trainer_does_not_fill_the_disk(tmp_path: Path) -> None:
+    trainer = make_trainer(tmp_path, save_steps=1)
+    peer.integrations.connect(trainer, make_swarm(tmp_path / "home", []))
+    trainer.train()
+    assert {path.name for path in tmp_path.glob("output/checkpoint-*")} == {f"checkpoint-{STEPS - n}" for n in (0, 1)}
+
+
 def test_a_setting_that_would_give_each_peer_its_own_model_is_refused(tmp_path: Path) -> None:
     trainer = make_trainer(tmp_path, load_best_model_at_end=True, eval_strategy="steps", eval_steps=500)
     with pytest.raises(peer.PeerError, match="load_best_model_at_end"):
