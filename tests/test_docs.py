@@ -59,7 +59,7 @@ def test_documented_reasons_match_the_code() -> None:
     documented = {name for row in rows("protocol.md", "Reasons") for name in names(row[0])}
     given: set[str] = set()
     for path in (ROOT / "peer").rglob("*.py"):
-        if path.name in ("inner.py", "dht.py"):  # these refuse a run's settings, and DHT records
+        if path.name in ("schedule.py", "dht.py"):  # these refuse a run's settings, and DHT records
             continue
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Call):
