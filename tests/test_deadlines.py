@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from peer.errors import ConfigError, Unreachable
-from peer.lm.models import hub
+from peer.lm.models import hub_client
 from peer.net import dht, relay
 from peer.net.nat_traversal import TcpPipe
 from peer.system import files, subprocesses
@@ -38,9 +38,12 @@ def test_unresponsive_hub_is_a_network_error(monkeypatch: pytest.MonkeyPatch) ->
     from huggingface_hub import HfApi, constants
 
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
-    monkeypatch.setattr(hub, "REQUEST_TIMEOUT_S", 0.05)
-    hub.set_request_timeout()
-    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(hub.network_errors(), match="timed out"):
+    monkeypatch.setattr(hub_client, "REQUEST_TIMEOUT_S", 0.05)
+    hub_client.set_request_timeout()
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        pytest.raises(hub_client.network_errors(), match="timed out"),
+    ):
         HfApi(f"http://127.0.0.1:{silent.getsockname()[1]}").model_info("owner/name")
 
 

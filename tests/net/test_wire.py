@@ -14,7 +14,7 @@ from packaging.version import Version
 from peer.net.wire import peer_pb2
 
 ROOT = Path(__file__).parents[2]
-WIRE = ROOT / "peer" / "wire"
+WIRE = ROOT / "peer" / "net" / "wire"
 
 
 def compiled(folder: Path) -> FileDescriptorProto:

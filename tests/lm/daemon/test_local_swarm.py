@@ -138,7 +138,7 @@ def test_impossible_numbers_of_peers_and_rounds_are_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("count", "text"), [(0, "0 B"), (999, "999 B"), (1000, "1.0 kB"), (2_345_678, "2.3 MB"), (5e12, "5000.0 GB")]
+    ("count", "text"), [(0, "0 B"), (999, "999 B"), (1000, "1.0 kB"), (2_345_678, "2.3 MB"), (5e12, "5.0 TB")]
 )
 def test_byte_counts_are_printed_with_a_unit(count: float, text: str) -> None:
     assert size(count) == text

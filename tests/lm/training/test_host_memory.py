@@ -86,7 +86,7 @@ def test_a_gpu_that_is_too_small_is_warned(
 @pytest.mark.virtual
 async def test_a_daemon_refuses_a_model_that_is_too_large_before_it_builds_or_downloads_it(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, HUGE)
-    with pytest.raises(ConfigError, match=r"needs about .* GB of RAM.*smaller model"):
+    with pytest.raises(ConfigError, match=r"needs about .* TB of RAM.*smaller model"):
         await swarm.join("ann", device="cpu")
     assert not swarm.events("ann", "start")
 
@@ -98,7 +98,7 @@ def test_a_base_model_that_is_too_large_is_not_downloaded(tmp_path: Path) -> Non
     home.create()
     run.store(home)
     config = Config(home=tmp_path, run=home.manifest, model="", device="cpu")
-    with pytest.raises(ConfigError, match="GB of RAM"), open_run(config, home, {}, bool):
+    with pytest.raises(ConfigError, match="TB of RAM"), open_run(config, home, {}, bool):
         pass
 
 
@@ -108,7 +108,7 @@ def test_a_new_run_is_refused_from_its_config_alone(rank: int | None, fake_hub: 
     (folder / "config.json").write_text(json.dumps(HUGE.config | {"n_embd": 2**16, "n_inner": 2**24}))
     (folder / "model.safetensors").write_bytes(bytes(1_000_000))
     config = Config(home=tmp_path / "home", init=Path("hf:some/giant"), lora=rank, model="", device="cpu")
-    with pytest.raises(ConfigError, match="GB of RAM"), open_run(config, Home(config.home), {}, bool):
+    with pytest.raises(ConfigError, match="TB of RAM"), open_run(config, Home(config.home), {}, bool):
         pass
     assert 0 < fake_hub.sent_bytes < 100_000
 
