@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import shlex
 import sys
 from contextlib import suppress
@@ -11,6 +12,7 @@ from typing import Any, TextIO
 
 import click
 
+from peer.errors import ConfigError
 from peer.events import EventRecord
 from peer.lm.daemon.config import MODEL, REMEMBERED, Config, forget_options, options_to_remember, reused_options
 from peer.monitoring.wording import STATE_SOURCES
@@ -49,7 +51,12 @@ def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
         for each in value if isinstance(value, list) else [value]:
             words += [f"--{'' if each else 'no-'}{name}"] if isinstance(each, bool) else [f"--{name}", str(each)]
     message = f"reusing saved options: {shlex.join(words)} (edit config.toml, or use --forget NAME to clear one)"
-    return Config.load(flags), message if words else ""
+    config = Config.load(flags)
+    if os.path.exists(home.link_attempt) and config.model == MODEL and not (flags["model"] or config.run):
+        raise ConfigError(
+            "the last attempt to join with a link has failed; pass the link again, or start a run with --model"
+        )
+    return config, message if words else ""
 
 
 @click.command(

@@ -451,7 +451,7 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
     if not (holder or status.last_event or address):
         raise ConfigError(
             f"no daemon has run in home '{home.path}' yet; start one with: peer join, or use another --home. "
-            "A new daemon is not shown while it is waiting for a member to send the run's definition"
+            "A new daemon is not shown while it is still fetching the run's definition or a pretrained model"
         )
     if holder is not None and holder.live:
         # Daemons in containers can have the same process id, so the start time in the lock is also compared.

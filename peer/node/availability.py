@@ -9,6 +9,7 @@ gpu      while another process is using the GPU                the GPU has been 
 
 from __future__ import annotations
 
+import math
 from datetime import datetime, timedelta
 
 from peer.errors import Refusal
@@ -63,6 +64,11 @@ class Availability:
         gpu_in_use = None if self.gpu is None else self.gpu.check(now.timestamp())
         return self._paused() or self._hours(now) or self._quota_used_up(now) or gpu_in_use
 
+    def quota_left_bytes(self, now: datetime) -> float:
+        """Return how much of this month's quota is unused, which is infinite without a quota."""
+        quota = self._config.quota
+        return math.inf if quota is None else max(0, quota - self._traffic.used_bytes(now.date()))
+
     def _paused(self) -> Refusal | None:
         since_s = self._home.paused_s
         if since_s is None:
@@ -79,7 +85,7 @@ class Availability:
 
     def _quota_used_up(self, now: datetime) -> Refusal | None:
         limit_bytes, today = self._config.quota, now.date()
-        if limit_bytes is None or self._traffic.used_bytes(today) < limit_bytes:
+        if limit_bytes is None or self.quota_left_bytes(now):
             return None
         next_month = (today.replace(day=1) + timedelta(days=31)).replace(day=1)
         return Refusal(

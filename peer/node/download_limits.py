@@ -33,6 +33,11 @@ class DownloadLimits:
         self._rate = RateLimits(max_download=config.max_download)
         self._availability = Availability(config, home)
 
+    @property
+    def left_bytes(self) -> float:
+        """The unused part of this month's quota."""
+        return self._availability.quota_left_bytes(runtime.local_time())
+
     def wait(self) -> None:
         """Block until downloading is allowed."""
         reported: Refusal | None = None

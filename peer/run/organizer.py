@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TypeVar
 
-from peer.errors import ConfigError
+from peer.errors import ConfigError, suggest
 from peer.net.hivemind_node import prefer_ports
 from peer.net.identity import Identity
 from peer.net.tickets import PEER_ID
@@ -175,8 +175,8 @@ def resolve_peer_id(peer: str, known: Collection[str], names: Mapping[str, str])
     if len(found) == 1:
         return found[0]
     raise ConfigError(
-        f"'{peer}' is not the name of one member, a peer id (32 letters and digits) or a unique prefix of a known id; "
-        "list them with: peer run show"
+        f"'{peer}' is not the name of one member, a peer id (32 letters and digits) or a unique prefix of a known id"
+        f"{suggest(peer, list(names.values()))}; list them with: peer run show"
     )
 
 

@@ -162,7 +162,8 @@ class _RequestHandler(BaseHTTPRequestHandler):
         commit = self.server.commit if revision == "main" else revision
         access = self.server.model_access
         flags = {"gated": "manual" if access == "gated" else False, "private": access == "private"}
-        siblings = [{"rfilename": path.relative_to(root).as_posix()} for path in root.rglob("*") if path.is_file()]
+        paths = [path for path in root.rglob("*") if path.is_file()]
+        siblings = [{"rfilename": path.relative_to(root).as_posix(), "size": path.stat().st_size} for path in paths]
         self._send_json({"id": f"{root.parent.name}/{root.name}", "sha": commit, "siblings": siblings, **flags})
 
     def _send_metadata(self, path: Path, revision: str) -> None:

@@ -56,11 +56,12 @@ def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo)
     own = f"; this peer reads {', '.join(config.data)}" if config.data else ""
     batch = f"{counted(run.data.batch, 'sequence')} of {run.data.sequence_length:,} tokens"
     steps = -(-run.tokens // run.tokens_per_step) if run.tokens else 0
+    total_time = f", after {duration(run.rounds * run.round_seconds)}" if run.round_seconds and not run.tokens else ""
     rows = {
         "model": f"{run.model}, {quantity(parameters)} parameters{adapters}, {run.inner.optimizer}",
         "data": run.data.description + (f", about {quantity(corpus // (run.peers or 1))} tokens" if corpus else own),
         "held out": trainer.split,
-        "length": Amendment().describe_end(run.rounds, run.tokens),
+        "length": Amendment().describe_end(run.rounds, run.tokens) + total_time,
         "steps": f"{steps:,} in all, each on {batch}" if steps else f"each on {batch}",
         "memory": f"needs about {size(info.memory_bytes)} of {size(memory.installed_bytes())} of RAM",
         "disk": f"up to {size(disk_bytes)} of checkpoints in '{config.home}'",

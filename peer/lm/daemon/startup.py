@@ -51,6 +51,9 @@ def open_run(
         PeerError: If the run or its data cannot be found, or if the home directory is in use or belongs to another run.
     """
     saved, is_new = RunInputs.load(home), not home.manifest.exists()
+    if is_new and config.link:
+        with home.checked_access():
+            home.link_attempt.touch()
     with ExitStack() as stack:
         with tempfile.TemporaryDirectory(prefix="peer-link-") as folder:
             run, paths = _resolve_run(config, home, Path(folder))
@@ -62,6 +65,7 @@ def open_run(
             RunInputs(fingerprints, request).save(home)
             previous_options = write_options(home, options)
             run.store(home)
+            home.link_attempt.unlink(missing_ok=True)
         try:
             run = Manifest.load(home.manifest)
             with home.renewing_lock():

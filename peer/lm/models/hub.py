@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from functools import cache
 from pathlib import Path
 
 from peer.errors import ConfigError
 from peer.lm.models.hub_client import REQUEST_TIMEOUT_S, network_errors, set_request_timeout
+from peer.system.progress import activity
 
 HUB = "hf:"
 
 _NAME = re.compile(r"hf:((?:[\w.-]+/)?[\w.-]+)(?:@([\w.-]+))?", re.ASCII)
-
-logger = logging.getLogger(__name__)
 
 
 def is_on_hub(folder: str | Path) -> bool:
@@ -53,8 +51,8 @@ def local_folder(folder: Path, wait: bool = True, with_weights: bool = True) -> 
     wanted = ["config.json", "adapter_config.json", FILE, *COMPANIONS]
     if with_weights:
         wanted += [WEIGHTS, "*.safetensors.index.json"]
-    logger.info("looking up %s on the Hugging Face Hub", name[1])
-    return download_model(name[1], name[2] or "main", wanted, wait)
+    with activity(f"looking up {name[1]} on the Hugging Face Hub"):
+        return download_model(name[1], name[2] or "main", wanted, wait)
 
 
 @cache

@@ -26,6 +26,7 @@ from huggingface_hub.errors import (
     OfflineModeIsEnabled,
     RepositoryNotFoundError,
 )
+from huggingface_hub.file_download import repo_folder_name
 from huggingface_hub.utils import filter_repo_objects  # type: ignore[attr-defined]
 
 from peer.errors import ConfigError, PeerError, Unreachable
@@ -39,6 +40,9 @@ MAX_RETRY_S = 60.0
 MAX_OUTAGE_S = 3600.0
 """A download is abandoned after this many seconds without progress."""
 
+STALE_S = 60.0
+"""A partial file that has not grown for this many seconds was left behind by a process that was killed."""
+
 PROGRESS_S = 10.0
 WEIGHTS = "*.safetensors"
 SUBFOLDERS = ["*/*"]
@@ -51,6 +55,10 @@ logger = logging.getLogger(__name__)
 
 class Limits(Protocol):
     """The user's limits on downloads."""
+
+    @property
+    def left_bytes(self) -> float:
+        """The unused part of this month's quota."""
 
     def wait(self) -> None:
         """Block until downloading is allowed."""
@@ -97,8 +105,9 @@ class _Progress:
     received_s: float = -math.inf
     _logged: tuple[float, int] = (0.0, 0)
 
-    def open(self, desc: str, total: int | None, initial: int, **_: Any) -> AbstractContextManager[_Progress]:
-        self.file, self.total_bytes, self.received_bytes = desc, total or 0, initial
+    def open(self, total: int | None, initial: int, **_: Any) -> AbstractContextManager[_Progress]:
+        self.total_bytes = total or 0
+        self.received_bytes = initial
         self._logged = time.monotonic(), initial
         return nullcontext(self)
 
@@ -160,7 +169,9 @@ def _download_or_find_cached(name: str, revision: str, patterns: list[str], prog
     selection: dict[str, Any] = {"allow_patterns": patterns, "ignore_patterns": SUBFOLDERS}
     try:
         with _explained(name):
-            info = huggingface_hub.HfApi().model_info(name, revision=revision, timeout=IDLE_TIMEOUT_S)
+            info = huggingface_hub.HfApi().model_info(
+                name, revision=revision, files_metadata=True, timeout=IDLE_TIMEOUT_S
+            )
     except PeerError as error:
         with suppress(OSError, ValueError):
             found = Path(huggingface_hub.snapshot_download(name, revision=revision, local_files_only=True, **selection))
@@ -168,17 +179,42 @@ def _download_or_find_cached(name: str, revision: str, patterns: list[str], prog
                 logger.info("using the cached copy of %s (%s)", name, error)
                 return found
         raise
-    files = sorted(filter_repo_objects([each.rfilename for each in info.siblings or ()], **selection))
+    sizes = {each.rfilename: each.size or 0 for each in info.siblings or ()}
+    files = sorted(filter_repo_objects(sizes, **selection))
     if not files:
         raise ConfigError(f"model '{name}' has no config.json and no safetensors files; choose a model that has them")
+    missing = [file for file in files if not huggingface_hub.try_to_load_from_cache(name, file, revision=info.sha)]
+    if missing:
+        _announce(name, sum(sizes[file] for file in missing))
+    _remove_stale_files(name)
     with _explained(name), activity(f"downloading {name} from the Hugging Face Hub"):
-        for file in files:
-            if _limits is not None and not huggingface_hub.try_to_load_from_cache(name, file, revision=info.sha):
+        for file in missing:
+            progress.file = file
+            if _limits is not None:
                 _limits.wait()
             huggingface_hub.hf_hub_download(name, file, revision=info.sha, tqdm_class=progress.open)  # type: ignore[call-overload]
         # Only a request by the revision's name records its commit, with which the cache can be used offline.
         last = huggingface_hub.hf_hub_download(name, files[0], revision=revision if WEIGHTS in patterns else info.sha)
     return Path(last).parent.with_name(str(info.sha))
+
+
+def _announce(name: str, size_bytes: int) -> None:
+    """Log the size of a download, or raise `ConfigError` if the quota would be spent on a part of it."""
+    if _limits is not None and size_bytes > _limits.left_bytes:
+        raise ConfigError(
+            f"downloading model '{name}' takes {size(size_bytes)}, but only {size(_limits.left_bytes)} of this month's "
+            "quota are left; raise --quota"
+        )
+    logger.info("downloading %s of %s from the Hugging Face Hub", size(size_bytes), name)
+
+
+def _remove_stale_files(name: str) -> None:
+    """Remove the partial files of killed processes, which huggingface_hub neither continues nor deletes."""
+    folder = Path(constants.HF_HUB_CACHE).expanduser() / repo_folder_name(repo_id=name, repo_type="model")
+    for path in folder.glob("blobs/*.incomplete"):
+        with suppress(OSError):
+            if time.time() - path.stat().st_mtime > STALE_S:
+                path.unlink()
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 import peer
 from peer.cli import run as run_commands
-from peer.errors import ConfigError
+from peer.errors import ConfigError, Unreachable
 from peer.lm.daemon.config import Config
 from peer.lm.daemon.run_data import MissingData, pin_files, select_data, with_validation_data
 from peer.lm.export.model_folder import write_hf_folder
@@ -140,6 +140,20 @@ def test_options_are_saved_in_the_config_file_which_the_user_may_edit() -> None:
     assert config.hours == Config.of({"hours": "23:00-07:00"}).hours
     assert start("ann", "--forget all")[0].hours is None
     assert file.read_text().strip() == "web = true  # my note"
+
+
+def test_a_volunteer_whose_link_has_failed_does_not_start_the_default_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> None:
+        raise Unreachable("nobody answers")
+
+    link = start("ann", "--run t.toml")[1].link().via(["/ip4/127.0.0.1/tcp/1/p2p/" + Identity.generate().dht_id])
+    with monkeypatch.context() as patch:
+        patch.setattr("peer.lm.daemon.startup._resolve_run", fail)
+        with pytest.raises(Unreachable):
+            start("ben", str(link))
+    with pytest.raises(ConfigError, match="pass the link again"):
+        start("ben")
+    assert start("ben", "--run t.toml")[1] == start("ben")[1]
 
 
 def test_failed_start_does_not_bind_the_home_to_a_run() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import random
 import signal
 import time
@@ -28,7 +29,7 @@ from peer.node.download_limits import DownloadLimits
 from peer.system.home import Home
 from peer.system.traffic import MonthlyTraffic
 from tests.support.fake_huggingface_hub import COMMIT, FakeHub
-from tests.support.process_swarm import Processes
+from tests.support.process_swarm import DEADLINE_S, Processes
 from tests.support.small_disk import limit_file_size
 
 MODEL = Path("hf:some/model")
@@ -99,6 +100,13 @@ def test_huggingface_hub_finds_the_files_and_nothing_is_downloaded_twice(server:
     server.set_mode("failing")
     assert download().name == server.commit
     assert server.sent_bytes == TOTAL_BYTES
+
+
+def test_the_partial_file_of_a_killed_process_is_removed(server: FakeHub) -> None:
+    stale = download().parents[1] / "blobs" / "abc.123.incomplete"
+    stale.touch()
+    os.utime(stale, (0, 0))
+    download()
 
 
 def test_concurrent_downloads_share_one_transfer(server: FakeHub) -> None:
@@ -207,15 +215,14 @@ def test_the_download_limit_paces_the_transfer(server: FakeHub, tmp_path: Path) 
     assert 8 * (TOTAL_BYTES - 65_536) / (time.monotonic() - began_s) <= 16e6  # a slow machine only lowers the rate
 
 
-def test_the_quota_suspends_the_download_and_counts_its_bytes(server: FakeHub, tmp_path: Path) -> None:
+def test_a_model_is_downloaded_only_if_it_fits_the_quota_and_counts_toward_it(server: FakeHub, tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
-    with pytest.raises(KeyboardInterrupt), limits(home, quota="400kB"), on_message("quota", interrupt):
+    with pytest.raises(ConfigError, match=r"takes 1\.0 MB, but only 400.* kB"), limits(home, quota="400kB"):
         download()
-    used_bytes = MonthlyTraffic(home.traffic).used_bytes(date.today())
-    assert CUT_BYTES <= used_bytes <= CUT_BYTES + CHUNK_BYTES
+    assert server.sent_bytes == 0
     with limits(home, quota="1GB"):
         download()
-    assert MonthlyTraffic(home.traffic).used_bytes(date.today()) == used_bytes + len(FILES["model.safetensors"])
+    assert MonthlyTraffic(home.traffic).used_bytes(date.today()) == TOTAL_BYTES
 
 
 def test_nothing_is_downloaded_outside_the_hours(server: FakeHub, tmp_path: Path) -> None:
@@ -245,7 +252,7 @@ def test_a_pause_suspends_the_download_and_shows_in_the_status(server: FakeHub, 
 @pytest.mark.realtime
 def test_peer_join_stops_on_the_first_interrupt_and_obeys_its_quota(server: FakeHub, processes: Processes) -> None:
     home = Home(processes.folder / "home")
-    join = ("join", "--init", str(MODEL), "--home", home.path, "--device", "cpu", "--quota", "600kB")
+    join = ("join", "--init", str(MODEL), "--home", home.path, "--device", "cpu")
     config = json.dumps(Manifest.preset("gpt-nano").config)  # It is checked before the weights are downloaded.
     (server.folder / "some/model/config.json").write_text(config)
     server.fault = CUT_BYTES, "hanging"
@@ -254,6 +261,5 @@ def test_peer_join_stops_on_the_first_interrupt_and_obeys_its_quota(server: Fake
     processes.stop("first", signal.SIGINT, status=130)
     assert "Traceback" not in processes.log("first") and "silent" not in processes.log("first")
     server.set_mode("up")
-    processes.start("second", *join)
-    processes.until(lambda: "quota of 600" in processes.log("second"))
-    processes.stop("second", signal.SIGINT, status=130)
+    assert processes.start("second", *join, "--quota", "600kB").wait(DEADLINE_S) == 1
+    assert "raise --quota" in processes.log("second")
