@@ -111,8 +111,9 @@ def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> Mo
 
 def _has_agreed(home: Home, round: int) -> bool:
     """Return whether the peer in `home` has ended in this round, on one model with other peers."""
-    status = fold(event_log.read(home.events))
-    return status.is_one_model and status.round == round and status.exchanges > 0 and status.peers > 0
+    records = list(event_log.read(home.events))
+    status, partners = fold(records), [each["peers"] for each in records if each["event"] == "round"]
+    return status.is_one_model and status.round == round and any(partners[-1:])
 
 
 def load_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
