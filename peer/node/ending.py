@@ -152,7 +152,7 @@ class Ending:
         self._averager.trust.forgive(replica.status.step)
         began_s = progress_s = runtime.monotonic()
         first_round = replica.status.round
-        while is_current() and runtime.monotonic() < progress_s + self._patience_s:
+        while is_current():
             self._averager.matchmaker.retry_partners()
             await replica.queue.run(lambda _: replica.measure_fingerprint())
             await self._compare_records()
@@ -162,6 +162,8 @@ class Ending:
                 progress_s = runtime.monotonic()
                 await self._follow_round(partners, max_round)
             if has_agreed(self._quorum, replica.summary, replica.status.origin) and not self._awaits_rollback:
+                break
+            if runtime.monotonic() >= progress_s + self._patience_s:  # The records have just been read.
                 break
             await asyncio.sleep(self._interval_s)
         # Other peers count a final model as a vote, so it must not be taken back for an amendment that they know of.

@@ -148,7 +148,9 @@ def _find_final_holders(view: SwarmView, voters: Mapping[str, StateSummary]) -> 
     def is_final(other: StateSummary) -> bool:
         return other.is_final and (view.own.is_done or view.progress(other.round, other.tokens) >= 1)
 
-    ballots = {peer_id: each if is_final(each) else None for peer_id, each in voters.items()}
+    # An auxiliary peer that is not final has only not caught up yet, and must not outvote the members.
+    asked = {peer_id: each for peer_id, each in voters.items() if is_final(each) or peer_id not in view.auxiliaries}
+    ballots = {peer_id: each if is_final(each) else None for peer_id, each in asked.items()}
     if view.own.is_final:
         ballots[""] = None  # A final model is not given up in a tie.
     vote = find_majority(ballots, lambda one, other: one.distance(other, view.origin) <= MAX_DISTANCE)

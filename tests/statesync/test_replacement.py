@@ -205,6 +205,13 @@ def test_members_that_have_left_vote_for_the_final_model_that_they_held(position
     assert (group.is_majority, group.has_quorum) == (is_majority, is_majority)
 
 
+def test_auxiliary_peers_that_lag_do_not_outvote_a_final_model() -> None:
+    swarm = view(at(ROUNDS), final(1.0), final(1.0), at(ROUNDS), at(ROUNDS))
+    assert not find_groups(swarm)
+    (group,) = find_groups(replace(swarm, auxiliaries={"2", "3"}))
+    assert group.holders == {"0", "1"}
+
+
 def test_repeated_failures_roll_back_further_and_rare_ones_do_not() -> None:
     policy = RecoveryPolicy()
     firsts = [policy.record_failure(round)[:1] for round in (100, 200, 200, 190, 150, 205)]
