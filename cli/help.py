@@ -48,6 +48,9 @@ class Option(click.Option):
 class Command(click.Command):
     """A command whose --help output lists the options by group, in declaration order."""
 
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs | {"context_settings": CONTEXT})
+
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write each group of options under its heading."""
         groups: dict[str, list[tuple[str, str]]] = {}

@@ -36,7 +36,7 @@ from peer.system.home import Home
 from peer.system.progress import activity, loading_torch
 from peer.system.units import counted, duration, quantity
 
-from .help import Command, examples, model_option, option, settings
+from .help import CONTEXT, Command, examples, model_option, option, settings
 
 T = TypeVar("T")
 
@@ -45,7 +45,7 @@ logger = logging.getLogger("peer")
 _options = settings("run", "bootstrap", "home")
 
 
-@click.group(name="run")
+@click.group(name="run", context_settings=CONTEXT)
 def command() -> None:
     """Create and manage a run as its organizer.
 

@@ -15,7 +15,7 @@ from huggingface_hub import ModelCard
 
 from peer.cli.eval import command as evaluate
 from peer.cli.export import command
-from peer.cli.home import checkpoints_command as list_checkpoints
+from peer.cli.home import status_command
 from peer.errors import ConfigError
 from peer.lm.daemon.run_data import pin_corpus
 from peer.lm.manifest import Manifest
@@ -85,7 +85,9 @@ def test_best_checkpoint_is_suggested_and_exported(
     best = save(home, round=1, loss=2.69)
     save(home, round=2, loss=5.0)
     save(home, round=3, loss=8.75)
-    listing = CliRunner().invoke(list_checkpoints, ["--home", str(home.path)], catch_exceptions=False).stdout
+    listing = (
+        CliRunner().invoke(status_command, ["--checkpoints", "--home", str(home.path)], catch_exceptions=False).stdout
+    )
     rows = [(words[0], float(words[3]), words[4]) for words in map(str.split, listing.splitlines()[1:4])]
     assert rows == [("3", 8.75, "latest"), ("2", 5.0, "previous"), ("1", 2.69, "best")]
 
