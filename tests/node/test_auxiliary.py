@@ -142,10 +142,10 @@ def test_two_share_the_load_and_a_killed_one_is_replaced_and_taken_back(tmp_path
         shares = [share_of_upload(swarm, members, server, 30) for server in SERVERS]
         assert sum(shares) == pytest.approx(LIMITED_SHARE, abs=0.1) and min(shares) > sum(shares) / 3
         swarm.hub.partition([SERVER], [SECOND])
-        await asyncio.sleep(32)
+        await asyncio.sleep(80)  # An exchange takes about six seconds, and counts only once it has ended.
         used = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, since_s=80))
-        assert 8 * used / 32 > 0.85 * len(members) * swarm.upload
-        await asyncio.sleep(150)
+        assert 8 * used / 80 > 0.85 * len(members) * swarm.upload
+        await asyncio.sleep(102)
         swarm.hub.partition([SECOND])
         await asyncio.sleep(160)
         assert share_of_upload(swarm, members, SERVER, 380) > 0.6

@@ -196,7 +196,7 @@ def test_a_manifest_from_before_a_field_existed_keeps_its_definition() -> None:
 
 
 UPGRADE = [
-    ("run.py", "    version: Literal[1] = 1\n", "    version: Literal[1] = 1\n    patience: int = 3\n"),
+    ("run/definition.py", "    version: Literal[1] = 1\n", "    version: Literal[1] = 1\n    patience: int = 3\n"),
     ("lm/optim/config.py", "    rank: Ann", "    nesterov: bool = False\n    rank: Ann"),
     ("lm/optim/config.py", "= 0.5\n", "= 0.25\n"),
     ("lm/presets/gpt-nano.toml", "lr = 2e-3", "lr = 1e-3\nnesterov = true"),
