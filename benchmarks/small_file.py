@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import os
 import random
 import re
 import sys
@@ -58,6 +59,7 @@ def main() -> None:
 
 def measure(options: Namespace, folder: Path) -> Report:
     """Return one row for the peer that trains alone, and one for each of the two that train together."""
+    os.environ["OMP_NUM_THREADS"] = "1"  # Two peers share this machine, and their threads would spin for each other.
     folder.mkdir(parents=True, exist_ok=True)
     data = write_chats(folder / "chats.jsonl", options.chats)
     command = ["join", "--init", MODEL, "--data", str(data), "--lora", "16"]
