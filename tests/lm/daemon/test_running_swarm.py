@@ -100,11 +100,12 @@ def test_the_model_is_exported_while_its_daemons_train(swarm: ProcessSwarm) -> N
 
 
 def test_a_late_joiner_starts_from_the_state_of_a_donor(swarm: ProcessSwarm) -> None:
+    slowest = min(swarm.events(name, "round")[-1]["round"] for name in ("ann", "ben", "cat"))
     swarm.join("dan")
     swarm.wait_for_exchanges("dan")
-    (start,), (download,) = swarm.events("dan", "start"), swarm.events("dan", "state-sync")[:1]
-    assert start["how"] == "caught-up"
-    assert start["round"] >= download["round"] > 0
+    (start,) = swarm.events("dan", "start")
+    assert start["how"] == "caught-up" and swarm.events("dan", "state-sync")
+    assert start["round"] >= slowest > 0  # The round is that of most holders, which the donor may be ahead of.
 
 
 def test_swarm_survives_a_killed_daemon_which_resumes_from_its_checkpoint(swarm: ProcessSwarm) -> None:
