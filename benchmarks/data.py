@@ -34,8 +34,8 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, tokenizer
 from peer.lm.training.gradient_accumulation import GradientAccumulator
 from peer.lm.training.trainer import Trainer
-from tests.support.fake_huggingface_hub import serve_hub
-from tests.support.local_training import LocalPeer
+from tests.lm.fake_huggingface_hub import serve_hub
+from tests.lm.local_training import LocalPeer
 
 TOKENS = ".bin"
 SOURCES = ("moby-dick", "a.txt", "a.jsonl", "a.jsonl.gz", "a.jsonl.zst", "a.parquet", TOKENS, "hf:some/thing")

@@ -20,7 +20,7 @@ import psutil
 
 from benchmarks.harness import Report, log, run_benchmark
 from peer.system.cpu import release_freed_memory
-from tests.support.fuzz_parsers import PARSERS, Parser, Tally, storm
+from tests.fuzz.parsers import PARSERS, Parser, Tally, storm
 
 MAX_CPU_S = 2.0
 """Time limit per input; most take less than 1 % of it."""

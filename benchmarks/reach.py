@@ -32,8 +32,8 @@ from peer.net.identity import Identity
 from peer.net.network import Endpoint, InternetNetwork
 from peer.net.wire.peer_pb2 import Ack, Frame, Message
 from peer.replica.checkpoints import checkpoint
-from tests.support.nat_topology import Nat, NatTopology, Node, missing_requirement
 from tests.support.process_swarm import ProcessSwarm
+from tests.wan.nat_topology import Nat, NatTopology, Node, missing_requirement
 
 ROOT = Path(__file__).resolve().parents[1]
 TIMEOUT_S = 60.0

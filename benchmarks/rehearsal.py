@@ -38,9 +38,9 @@ from peer.lm.training.evaluation import HeldOutComparison
 from peer.replica.checkpoints import checkpoint
 from peer.system import event_log, toml
 from peer.system.home import Home
-from tests.support.nat_topology import Nat, Node, missing_requirement, put_behind
 from tests.support.process_swarm import Processes
 from tests.wan import Line, Lines, Wan
+from tests.wan.nat_topology import Nat, Node, missing_requirement, put_behind
 
 RECIPE = ROOT / "benchmarks" / "grids" / "rehearsal.toml"
 PUBLIC, ORGANIZER = "public", "organizer"

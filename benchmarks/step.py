@@ -34,7 +34,7 @@ from peer.lm.manifest import Manifest
 from peer.lm.models.causal_lm import build_on_meta, config_settings
 from peer.lm.models.loss import NextTokenLoss, fuse_rms_norms
 from peer.system.home import Home
-from tests.support.local_training import LocalPeer
+from tests.lm.local_training import LocalPeer
 
 TRACED = ("gpt2-124m", "gpt-125m")
 BATCH = 8

@@ -20,8 +20,8 @@ import torch
 from hypothesis import settings
 
 from peer.simulation.virtual_runtime import run_virtual
-from tests.support.fake_huggingface_hub import fake_hub as fake_hub
-from tests.support.local_training import close_local_peers
+from tests.lm.fake_huggingface_hub import fake_hub as fake_hub
+from tests.lm.local_training import close_local_peers
 from tests.support.process_swarm import Processes, ProcessSwarm
 from tests.support.small_disk import small_disk as small_disk
 

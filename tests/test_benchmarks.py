@@ -16,8 +16,8 @@ from peer.simulation.config import Grid
 from peer.simulation.network_model import Links
 from tests.support import browser, fork_server
 from tests.support.markdown import rows
-from tests.support.nat_topology import missing_requirement
 from tests.support.process_swarm import DEADLINE_S
+from tests.wan.nat_topology import missing_requirement
 
 ROOT = Path(__file__).parents[1]
 COMMANDS = (

@@ -25,9 +25,9 @@ from peer.net.memory_network import MemoryHub
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Ack, Frame, Inquiry, Message, Offer, Outcome
 from peer.replica.step_queue import StepQueue
-from tests.support.exchange_peer import DEADLINE_S, RUN, SLICED, ExchangePeer, disable_clipping, training, until
-from tests.support.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, stuck
-from tests.support.shaped_network import ShapedNetwork, Uplink
+from tests.averaging.exchange_peer import DEADLINE_S, RUN, SLICED, ExchangePeer, disable_clipping, training, until
+from tests.averaging.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, stuck
+from tests.averaging.shaped_network import ShapedNetwork, Uplink
 
 pytestmark = pytest.mark.virtual
 

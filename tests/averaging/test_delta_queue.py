@@ -17,8 +17,8 @@ from peer.averaging.trust import Effect
 from peer.net.memory_network import MemoryHub
 from peer.net.wire.peer_pb2 import Message
 from peer.run.definition import ExchangeConfig
-from tests.support.exchange_peer import RUN, ExchangePeer, shared_weights, training, until
-from tests.support.faulty_stream import FaultyNetwork, FaultyStream
+from tests.averaging.exchange_peer import RUN, ExchangePeer, shared_weights, training, until
+from tests.averaging.faulty_stream import FaultyNetwork, FaultyStream
 
 pytestmark = pytest.mark.virtual
 

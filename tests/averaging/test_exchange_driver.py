@@ -21,7 +21,7 @@ from peer.replica.weights_lock import WeightsLock
 from peer.replica.weights_view import WeightsView
 from peer.simulation.virtual_runtime import VirtualProcess
 from peer.system import runtime
-from tests.support.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, no_fault, stuck
+from tests.averaging.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, no_fault, stuck
 
 pytestmark = pytest.mark.virtual
 

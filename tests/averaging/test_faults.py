@@ -10,8 +10,8 @@ import torch
 
 from peer.averaging.protocol import Event, ExchangeState
 from peer.net.memory_network import MemoryHub
-from tests.support.exchange_peer import ExchangePeer, training, until
-from tests.support.faults import (
+from tests.averaging.exchange_peer import ExchangePeer, training, until
+from tests.averaging.fault_scenario import (
     DEADLINE_S,
     FAULTS,
     PAIR,
@@ -22,7 +22,7 @@ from tests.support.faults import (
     Scenario,
     find_harm,
 )
-from tests.support.faulty_stream import FaultyGrpcNetwork, FaultyNetwork
+from tests.averaging.faulty_stream import FaultyGrpcNetwork, FaultyNetwork
 
 GRPC_STEPS = [
     ProtocolStep(ExchangeState.RESPONDING, Event.FRAME),

@@ -12,9 +12,9 @@ import pytest
 
 from peer.averaging.pacing import BandwidthBudget
 from peer.net.memory_network import MemoryHub
-from tests.support.exchange_peer import RUN, SLICED, ExchangePeer, training
-from tests.support.faulty_stream import FaultyNetwork
-from tests.support.shaped_network import ShapedNetwork, Uplink
+from tests.averaging.exchange_peer import RUN, SLICED, ExchangePeer, training
+from tests.averaging.faulty_stream import FaultyNetwork
+from tests.averaging.shaped_network import ShapedNetwork, Uplink
 
 pytestmark = pytest.mark.virtual
 

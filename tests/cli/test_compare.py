@@ -13,8 +13,8 @@ from peer.errors import ConfigError
 from peer.simulation import results
 from peer.simulation.plots import CHARTS
 from peer.simulation.results import Outcome
+from tests.simulation.simulate_command import DEADLINE_S, files, simulate, start, until, write_grid
 from tests.support.process_swarm import children, gone
-from tests.support.simulate_command import DEADLINE_S, files, simulate, start, until, write_grid
 
 
 def outcomes(folder: Path, label: str) -> list[Outcome]:

@@ -16,7 +16,7 @@ from peer.errors import ConfigError
 from peer.simulation import config, results
 from peer.simulation.plots import CHARTS
 from peer.simulation.results import FILE
-from tests.support.simulate_command import DEADLINE_S, TEXT, TINY, files, simulate, start, until
+from tests.simulation.simulate_command import DEADLINE_S, TEXT, TINY, files, simulate, start, until
 
 
 @pytest.fixture(scope="module")

@@ -35,11 +35,11 @@ from peer.replica.state import State, Tensors, all_finite, shapes_of
 from peer.replica.weights_view import WeightsView
 from peer.run.definition import ExchangeConfig
 from peer.system.home import Home
-from tests.support.local_training import LocalPeer, assert_equal, sequences, tiny
+from tests.lm.local_training import LocalPeer, assert_equal, sequences, tiny
+from tests.simulation.simulate_command import write_grid
 from tests.support.memory_swarm import MemorySwarm, real_time_run
 from tests.support.second_device import twin
 from tests.support.second_device.twin import CARD, COUNTS
-from tests.support.simulate_command import write_grid
 
 GPU: Any = twin
 SEED = bytes(16)

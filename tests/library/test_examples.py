@@ -17,7 +17,7 @@ from tests.support.process_swarm import PEER, Processes, run_peer
 from tests.support.tiny_llama import save_tiny_llama
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
-RUNNER = Path(__file__).parents[1] / "support" / "example_runner.py"
+RUNNER = Path(__file__).with_name("example_runner.py")
 DIGITS = ["own_loop.py", "accelerate_loop.py", "lightning_module.py"]
 TEXTS = ["hf_trainer.py", "trl_lora.py"]
 LONG_RUN = "1000"

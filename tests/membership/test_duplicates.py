@@ -12,7 +12,7 @@ from peer.net.join_link import JoinLink
 from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.run.organizer import create_run, is_organizer
 from peer.system.home import Home
-from tests.support.join_command import start
+from tests.lm.join_command import start
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 
 NODE = "/ip4/127.0.0.1/tcp/7700/p2p/12D3KooWD3eckifWpRn9wQpMG9R9hX3sD158z7EqHWmweQAJU5SA"

@@ -16,7 +16,7 @@ from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.net.records.liveness import LIFE_S, SHORTEST_INTERVAL_S
 from peer.net.records.member import Claims, Member
 from peer.system import runtime
-from tests.support.fake_donor import refuse_calls, start_client
+from tests.statesync.fake_donor import refuse_calls, start_client
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 
 pytestmark = pytest.mark.virtual

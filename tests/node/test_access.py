@@ -27,7 +27,7 @@ from peer.run import invitations, organizer
 from peer.run.amendment_store import AmendmentStore
 from peer.statesync.run_config import RUN, fetch_run_config
 from peer.system.home import Home
-from tests.support.fake_donor import start_client
+from tests.statesync.fake_donor import start_client
 from tests.support.memory_swarm import CONNECTION, MemorySwarm, tiny_run
 from tests.support.messages import collect_messages
 from tests.support.script import Script

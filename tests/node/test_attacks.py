@@ -21,9 +21,9 @@ from peer.net.wire.peer_pb2 import Message, SummaryRequest
 from peer.run.amendment import Amendment
 from peer.simulation.virtual_runtime import VirtualProcess
 from peer.system import runtime
-from tests.support.fake_donor import RUN as DONOR_RUN
-from tests.support.fake_donor import FakeDonor, start_client, start_donors
-from tests.support.joiner import Joiner
+from tests.statesync.fake_donor import RUN as DONOR_RUN
+from tests.statesync.fake_donor import FakeDonor, start_client, start_donors
+from tests.statesync.joiner import Joiner
 from tests.support.messages import collect_messages
 from tests.support.script import Script
 

@@ -16,7 +16,7 @@ from peer.averaging.matchmaker import AMPLE_SHARE, LIMITED_SHARE
 from peer.replica.auxiliary import auxiliary_weight
 from peer.run.definition import ExchangeConfig, OuterConfig
 from peer.simulation.virtual_runtime import run_virtual
-from tests.support.auxiliary_swarm import RUN, SERVERS, AuxiliarySwarm
+from tests.node.auxiliary_swarm import RUN, SERVERS, AuxiliarySwarm
 
 SERVER, SECOND = SERVERS
 T = TypeVar("T")

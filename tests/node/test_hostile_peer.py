@@ -16,7 +16,7 @@ from peer.net.identity import Identity
 from peer.net.limits import MAX_STREAMS_PER_PEER
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Message, Offer, StateRequest
-from tests.support.grpc_network import GrpcNetwork
+from tests.node.grpc_network import GrpcNetwork
 from tests.support.memory_swarm import DEADLINE_S, MemorySwarm, real_time_run, tiny_run
 
 ANN, BEN, EVE = (Identity(name.ljust(32)) for name in (b"ann", b"ben", b"eve"))

@@ -20,8 +20,8 @@ from peer.net.identity import Identity
 from peer.net.records.member import Member
 from peer.net.wire.peer_pb2 import Message
 from peer.system.cpu import release_freed_memory
+from tests.node.grpc_network import GrpcNetwork
 from tests.support.forwarding_stream import ForwardingStream
-from tests.support.grpc_network import GrpcNetwork
 from tests.support.memory_swarm import MemorySwarm, real_time_run
 
 EXCHANGES = 640

@@ -21,7 +21,7 @@ from peer.replica.state import State
 from peer.run.definition import OuterConfig
 from peer.system import runtime
 from peer.system.home import Home
-from tests.support.fake_donor import start_client
+from tests.statesync.fake_donor import start_client
 from tests.support.memory_swarm import STEP_S, MemorySwarm, saved_state, tiny_run
 
 pytestmark = pytest.mark.virtual

@@ -22,7 +22,7 @@ from peer.run.amendment import Amendment, Rollback
 from peer.run.amendment_store import AmendmentStore
 from peer.run.schedule import ScheduleConfig
 from peer.system.home import Home
-from tests.support.fake_donor import FakeDonor
+from tests.statesync.fake_donor import FakeDonor
 from tests.support.memorizer import memorize
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
 

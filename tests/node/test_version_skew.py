@@ -16,8 +16,8 @@ from peer.net.records.member import Member
 from peer.net.version import PROTOCOL, UPGRADE, Version
 from peer.statesync.run_config import RunConfigServer, fetch_run_config
 from peer.system import runtime
+from tests.statesync.fake_donor import start_client
 from tests.statesync.test_run_config import serve_with, start_peer
-from tests.support.fake_donor import start_client
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 from tests.support.process_swarm import ProcessSwarm, run_peer
 

@@ -21,7 +21,7 @@ from peer.run.access import MAX_BLOCKED, MAX_INVITED, AccessList
 from peer.run.amendment import Amendment, signed_content
 from peer.run.amendment_store import ANSWER_TIMEOUT_S, COMPARE_S, AmendmentStore
 from peer.system.home import Home
-from tests.support.fake_donor import start_client
+from tests.statesync.fake_donor import start_client
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 
 pytestmark = pytest.mark.virtual

@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from peer.simulation.virtual_swarm import VirtualSwarm
-from tests.support.virtual_swarm import MakeSwarm
+from tests.simulation.tiny_world import MakeSwarm
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from peer.simulation.config import Graph, SynchronousConfig
 from peer.simulation.network_model import Change, Link, Links
 from peer.simulation.synchronous import Synchronous, neighborhoods
 from peer.simulation.virtual_peers import World
-from tests.support.virtual_swarm import (
+from tests.simulation.tiny_world import (
     CORPUS,
     CPU,
     PEERS,

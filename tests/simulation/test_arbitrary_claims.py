@@ -40,8 +40,8 @@ from peer.simulation.network_model import Change, Links
 from peer.simulation.virtual_peers import World
 from peer.simulation.virtual_swarm import VirtualSwarm
 from peer.system import runtime
+from tests.simulation.tiny_world import CPU, copied, tiny_run
 from tests.support.memory_swarm import CORPUS
-from tests.support.virtual_swarm import CPU, copied, tiny_run
 
 pytestmark = pytest.mark.slow
 

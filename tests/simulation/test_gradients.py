@@ -10,7 +10,7 @@ import torch
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.simulation.gradients import BatchedGradients
-from tests.support.virtual_swarm import tiny_run
+from tests.simulation.tiny_world import tiny_run
 
 SIZES = {"num_hidden_layers": 1, "hidden_size": 16, "intermediate_size": 24, "head_dim": 8, "vocab_size": 64}
 HEADS = {"num_attention_heads": 2, "num_key_value_heads": 2}

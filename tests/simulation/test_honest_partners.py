@@ -12,8 +12,8 @@ from peer.lm.data.token_files import Corpus
 from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change, Link, Links
 from peer.simulation.virtual_peers import World
+from tests.simulation.tiny_world import CPU, MakeSwarm, tiny_run
 from tests.support.memory_swarm import CORPUS
-from tests.support.virtual_swarm import CPU, MakeSwarm, tiny_run
 
 pytestmark = pytest.mark.slow
 

@@ -17,8 +17,8 @@ from peer.simulation import results
 from peer.simulation.config import ALGORITHMS, Experiment, Grid, SynchronousConfig
 from peer.simulation.results import Outcome, Point, Result
 from peer.simulation.runner import Job, Simulation, plan
-from tests.support.simulate_command import TEXT
-from tests.support.virtual_swarm import CORPUS, CPU, make_experiment, weights
+from tests.simulation.simulate_command import TEXT
+from tests.simulation.tiny_world import CORPUS, CPU, make_experiment, weights
 
 
 @contextmanager

@@ -19,7 +19,7 @@ from peer.replica.state import State, Tensors
 from peer.run.definition import OuterConfig
 from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change, Link, Links
-from tests.support.virtual_swarm import (
+from tests.simulation.tiny_world import (
     STEPS,
     MakeSwarm,
     assert_close,

@@ -21,8 +21,7 @@ from peer.net.records.member import Member
 from peer.net.records.token_count import partner_pull
 from peer.run.definition import ExchangeConfig, OuterConfig
 from peer.simulation.network_model import Link, Links
-from tests.support.tensors import Pair, normal
-from tests.support.virtual_swarm import (
+from tests.simulation.tiny_world import (
     MakeSwarm,
     PlainPeer,
     assert_close,
@@ -32,6 +31,7 @@ from tests.support.virtual_swarm import (
     trust_fully,
     weights,
 )
+from tests.support.tensors import Pair, normal
 
 
 @given(st.floats(), st.floats())

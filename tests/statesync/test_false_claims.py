@@ -15,9 +15,9 @@ from peer.net.records.validation import Validation
 from peer.net.wire.peer_pb2 import Message
 from peer.node.node import MAX_SHARD_CHANGES
 from peer.statesync.sync import BUSY_S
+from tests.statesync.fake_donor import RUN, FakeDonor, initial_weights, refuse_calls, start_donors
+from tests.statesync.joiner import Joiner
 from tests.statesync.test_sync import change_a_shape
-from tests.support.fake_donor import RUN, FakeDonor, initial_weights, refuse_calls, start_donors
-from tests.support.joiner import Joiner
 from tests.support.memory_swarm import MemorySwarm
 
 pytestmark = pytest.mark.virtual

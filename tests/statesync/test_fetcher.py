@@ -29,7 +29,7 @@ from peer.statesync.download import OVERDUE_S
 from peer.statesync.fetcher import MAX_GAP_LAGS
 from peer.statesync.server import MAX_READERS
 from peer.system import runtime
-from tests.support.fake_donor import (
+from tests.statesync.fake_donor import (
     LAG,
     RUN,
     EndOfStream,
@@ -41,7 +41,7 @@ from tests.support.fake_donor import (
     stall,
     start_donors,
 )
-from tests.support.joiner import BLOCK_ELEMENTS, BLOCKS, Joiner
+from tests.statesync.joiner import BLOCK_ELEMENTS, BLOCKS, Joiner
 from tests.support.messages import collect_messages
 from tests.support.small_disk import SmallDisk, limit_file_size
 

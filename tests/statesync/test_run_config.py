@@ -22,7 +22,7 @@ from peer.net.tickets import make_ticket
 from peer.net.wire.peer_pb2 import Fragment, Message
 from peer.statesync.run_config import MAX_READERS, RunConfigServer, fetch_run_config, parse_run_config
 from peer.system import runtime, toml
-from tests.support.fake_donor import refuse_calls, start_client
+from tests.statesync.fake_donor import refuse_calls, start_client
 
 pytestmark = pytest.mark.virtual
 

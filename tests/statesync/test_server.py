@@ -23,7 +23,7 @@ from peer.statesync.download import MAX_TRIES, Download, Progress
 from peer.statesync.server import MAX_READERS, SNAPSHOT_BYTES_PER_S, StateServer
 from peer.statesync.state_file import StateFile
 from peer.statesync.transfer import SLOW_TIMEOUT_S
-from tests.support.fake_donor import RUN, FakeDonor, start_client, start_donors
+from tests.statesync.fake_donor import RUN, FakeDonor, start_client, start_donors
 from tests.support.small_disk import limit_file_size
 
 pytestmark = pytest.mark.virtual

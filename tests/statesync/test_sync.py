@@ -12,7 +12,7 @@ import torch
 from peer.net.memory_network import MemoryHub
 from peer.net.wire.peer_pb2 import Message
 from peer.statesync.server import MAX_READERS
-from tests.support.fake_donor import (
+from tests.statesync.fake_donor import (
     LAG,
     RUN,
     EndOfStream,
@@ -23,7 +23,7 @@ from tests.support.fake_donor import (
     stall,
     start_donors,
 )
-from tests.support.joiner import BLOCK_ELEMENTS, BLOCKS, Joiner, PacedNetwork
+from tests.statesync.joiner import BLOCK_ELEMENTS, BLOCKS, Joiner, PacedNetwork
 from tests.support.memory_swarm import VIRTUAL_DEADLINE_S, MemorySwarm, tiny_run
 
 pytestmark = pytest.mark.virtual

@@ -18,8 +18,8 @@ from peer.net.identity import Identity
 from peer.net.memory_network import MemoryHub
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary
-from tests.support.exchange_peer import RUN, ExchangePeer, training
-from tests.support.faulty_stream import FaultyNetwork
+from tests.averaging.exchange_peer import RUN, ExchangePeer, training
+from tests.averaging.faulty_stream import FaultyNetwork
 
 PORT = 7700
 UNCOMPRESSED = replace(RUN, round_seconds=120.0, exchange=replace(RUN.exchange, codec="none"))

@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from tests.support.network_namespace import NetworkNamespace
+from tests.wan.network_namespace import NetworkNamespace
 
 DEVICE = "wan0"
 TUN = "/dev/net/tun"

@@ -16,7 +16,7 @@ from peer.lm.benchmark.correctness import check_codec_sizes
 from peer.lm.benchmark.results import Result, compare, write_report
 from peer.lm.benchmark.runner import run_checks
 from peer.lm.device import Backend
-from tests.support.faults import crash
+from tests.averaging.fault_scenario import crash
 from tests.support.process_swarm import run_peer
 
 

@@ -16,7 +16,7 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, tokenizer
 from peer.lm.training.evaluation import WeightSpread
 from peer.replica.state import State, hash_frozen, state_of
-from tests.support.architectures import ARCHITECTURES
+from tests.lm.architectures import ARCHITECTURES
 from tests.support.memory_swarm import MemorySwarm, saved_state, tiny_run
 
 pytestmark = pytest.mark.virtual

@@ -29,10 +29,10 @@ from peer.lm.manifest import Manifest
 from peer.lm.models.configs import preset_names
 from peer.net.limits import BURST_BYTES, RateLimits
 from peer.system.home import Home
-from tests.support.fake_huggingface_hub import COMMIT, FakeHub
+from tests.lm.fake_huggingface_hub import COMMIT, FakeHub
+from tests.lm.text_samples import TOKENIZER, open_documents
 from tests.support.messages import collect_messages
 from tests.support.process_swarm import Processes, run_peer
-from tests.support.text_samples import TOKENIZER, open_documents
 
 FINEWEB = "HuggingFaceFW/fineweb-edu"
 RUN = Manifest.preset("gpt-125m")

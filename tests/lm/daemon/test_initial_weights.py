@@ -18,7 +18,7 @@ from peer.lm.export.model_folder import write_hf_folder
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, configs, tokenizer
 from peer.simulation.config import experiment
-from tests.support.architectures import ARCHITECTURES
+from tests.lm.architectures import ARCHITECTURES
 from tests.support.memory_swarm import MemorySwarm, saved_state, tiny_run
 from tests.support.process_swarm import Processes, run_peer
 

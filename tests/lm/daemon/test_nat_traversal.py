@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nat_topology import SECOND, Nat, NatTopology, Node, missing_requirement, start_miniupnpd
 from tests.support.process_swarm import Processes, ProcessSwarm, tiny_config
+from tests.wan.nat_topology import SECOND, Nat, NatTopology, Node, missing_requirement, start_miniupnpd
 
 pytestmark = pytest.mark.realtime
 

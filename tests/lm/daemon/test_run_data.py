@@ -26,7 +26,7 @@ from peer.lm.models import causal_lm
 from peer.net.identity import Identity
 from peer.run.organizer import organizer_key
 from peer.system.home import Home
-from tests.support.join_command import start
+from tests.lm.join_command import start
 from tests.support.memory_swarm import CORPUS, MemorySwarm, real_time_run
 from tests.support.process_swarm import Processes, run_peer
 

@@ -25,7 +25,7 @@ from peer.net.records.token_count import plausible_speeds
 from peer.run.amendment import Amendment
 from peer.run.organizer import with_finish, with_rounds, with_tokens
 from peer.run.schedule import ScheduleConfig
-from tests.support.join_command import start
+from tests.lm.join_command import start
 from tests.support.manual_replica import ManualReplica
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
 

@@ -26,8 +26,7 @@ from peer.lm.data.formats import (
 )
 from peer.lm.data.layouts import BadRow, Row
 from peer.lm.data.source import File, local_file
-from tests.support.messages import collect_messages
-from tests.support.text_samples import (
+from tests.lm.text_samples import (
     FIELD,
     json_lines,
     open_documents,
@@ -36,6 +35,7 @@ from tests.support.text_samples import (
     write_files,
     write_parquet,
 )
+from tests.support.messages import collect_messages
 
 NULL_TEXT = BadRow('"text" is null')
 NOT_TEXT, NOT_MESSAGES = BadRow('"text" is not text'), BadRow('"text" is neither text nor a list of messages')

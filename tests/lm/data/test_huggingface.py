@@ -18,9 +18,8 @@ from peer.lm.data.huggingface import hub_files
 from peer.lm.data.sampler import Cursor, DataCursor
 from peer.lm.data.source import HubDataset
 from peer.lm.data.streaming import held_out
-from tests.support.fake_huggingface_hub import COMMIT, FakeHub
-from tests.support.messages import collect_messages
-from tests.support.text_samples import (
+from tests.lm.fake_huggingface_hub import COMMIT, FakeHub
+from tests.lm.text_samples import (
     SHARDS,
     TOKENIZER,
     compress,
@@ -31,6 +30,7 @@ from tests.support.text_samples import (
     source_loader,
     write_parquet,
 )
+from tests.support.messages import collect_messages
 
 TEXTS = random_texts(600)
 CARD = """---

@@ -25,8 +25,8 @@ from peer.lm.data.sampler import Cursor, Tokens
 from peer.lm.manifest import Manifest
 from peer.lm.models.chat import UNLABELED, token_ids
 from peer.lm.models.tokenizer import load_tokenizer
-from tests.support.chat_templates import chat_run, turns
-from tests.support.fake_huggingface_hub import FakeHub
+from tests.lm.chat_templates import chat_run, turns
+from tests.lm.fake_huggingface_hub import FakeHub
 from tests.support.messages import collect_messages
 
 Row = dict[str, Any]

@@ -16,8 +16,8 @@ from peer.errors import Cancelled
 from peer.lm.data import loader
 from peer.lm.data.loader import Mixture, Part
 from peer.lm.data.sampler import Cursor, DataCursor, Ints, Tokens, never
+from tests.lm.text_samples import random_texts, source_loader
 from tests.support.messages import collect_messages
-from tests.support.text_samples import random_texts, source_loader
 
 
 class NumberedStream:

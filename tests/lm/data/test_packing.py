@@ -13,7 +13,7 @@ from peer.lm.data import formats, streaming
 from peer.lm.data.formats import SourceUnavailable
 from peer.lm.data.sampler import DataCursor
 from peer.lm.data.streaming import HELD_OUT, MAX_PARTS, Documents, held_out
-from tests.support.text_samples import (
+from tests.lm.text_samples import (
     KINDS,
     LENGTH,
     SHARDS,

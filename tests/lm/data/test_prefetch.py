@@ -16,8 +16,8 @@ from peer.lm.data import loader, streaming
 from peer.lm.data.formats import SourceUnavailable
 from peer.lm.data.sampler import Cursor, DataCursor
 from peer.lm.data.streaming import Prefetcher, Window
+from tests.lm.text_samples import json_lines, open_documents, random_texts, source_loader, write_files
 from tests.support.messages import collect_messages
-from tests.support.text_samples import json_lines, open_documents, random_texts, source_loader, write_files
 from tests.support.waiting import DEADLINE_S, wait_until
 
 

@@ -19,8 +19,8 @@ from peer.lm.data.loader import SourceLoader
 from peer.lm.data.sampler import Cursor, DataCursor, Sequences, Tokens
 from peer.lm.data.token_files import MIN_HELDOUT_TOKENS, Corpus
 from peer.lm.models.tokenizer import load_tokenizer
+from tests.lm.text_samples import compress, random_texts
 from tests.support.messages import collect_messages
-from tests.support.text_samples import compress, random_texts
 
 END = 256
 

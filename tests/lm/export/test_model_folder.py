@@ -18,7 +18,7 @@ from transformers.utils import logging
 from peer.errors import ConfigError
 from peer.lm.export.model_folder import write_hf_folder
 from peer.lm.models import causal_lm, configs, tokenizer
-from tests.support import architectures
+from tests.lm import architectures
 
 LLAMA = architectures.LLAMA | {"vocab_size": 257}
 NANO = configs.resolve_config("gpt-nano") | {"n_layer": 1}

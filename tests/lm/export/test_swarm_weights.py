@@ -35,7 +35,7 @@ from peer.replica.state import Tensors
 from peer.run.access import AccessList
 from peer.run.amendment import Amendment, Rollback
 from peer.system import runtime
-from tests.support.fake_donor import RUN, FakeDonor, Fault, die_after, initial_weights, stall, start_client
+from tests.statesync.fake_donor import RUN, FakeDonor, Fault, die_after, initial_weights, stall, start_client
 from tests.support.messages import collect_messages
 
 pytestmark = pytest.mark.virtual

@@ -17,7 +17,7 @@ from peer.lm.export.model_source import ModelSource
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.system.home import Home
-from tests.support.chat_templates import chat_run
+from tests.lm.chat_templates import chat_run
 from tests.support.memory_swarm import CORPUS
 
 TEXT = " Call me  Ishmael.\n\nIn 1851, a naïve whale 🐋"

@@ -14,7 +14,7 @@ from peer.errors import ConfigError
 from peer.lm.models import causal_lm, configs
 from peer.lm.models.causal_lm import PortableRandomInit
 from peer.replica.state import hash_tensors
-from tests.support.architectures import LLAMA
+from tests.lm.architectures import LLAMA
 
 TINY: dict[str, Any] = {
     "model_type": "gpt2",

@@ -29,7 +29,7 @@ from peer.lm.models.chat import START, UNLABELED, pack, token_ids
 from peer.lm.models.loss import PLAIN_DECODERS
 from peer.lm.models.tokenizer import Tokenizer, load_tokenizer
 from peer.lm.training.gradient_accumulation import GradientAccumulator
-from tests.support.chat_templates import CONFIG, FAMILIES, THINK, chat_run, template, turns
+from tests.lm.chat_templates import CONFIG, FAMILIES, THINK, chat_run, template, turns
 
 CPU, LENGTH = Backend(torch.device("cpu")), 128
 

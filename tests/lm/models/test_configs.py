@@ -14,7 +14,7 @@ import torch
 from peer.errors import ConfigError
 from peer.lm.models import configs
 from peer.lm.models.causal_lm import build_on_meta
-from tests.support.architectures import LLAMA
+from tests.lm.architectures import LLAMA
 
 
 def write(folder: Path, config: Any) -> Path:

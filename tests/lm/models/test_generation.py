@@ -10,7 +10,7 @@ import torch
 from peer.lm.models import causal_lm, configs
 from peer.lm.models.generation import generate_text
 from peer.lm.models.tokenizer import load_tokenizer
-from tests.support.architectures import LLAMA
+from tests.lm.architectures import LLAMA
 
 NANO = configs.resolve_config("gpt-nano") | {"n_layer": 1, "n_embd": 32, "n_positions": 48}
 BYTES = load_tokenizer("bytes")

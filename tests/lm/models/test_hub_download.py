@@ -28,7 +28,7 @@ from peer.node.config import SwarmConfig
 from peer.node.download_limits import DownloadLimits
 from peer.system.home import Home
 from peer.system.traffic import MonthlyTraffic
-from tests.support.fake_huggingface_hub import COMMIT, FakeHub
+from tests.lm.fake_huggingface_hub import COMMIT, FakeHub
 from tests.support.process_swarm import DEADLINE_S, Processes
 from tests.support.small_disk import limit_file_size
 

@@ -16,7 +16,7 @@ from transformers import AutoModelForCausalLM
 from peer.errors import ConfigError
 from peer.lm.models import causal_lm, configs
 from peer.replica.state import hash_frozen, state_of
-from tests.support.architectures import LLAMA
+from tests.lm.architectures import LLAMA
 
 KINDS: dict[str, dict[str, Any]] = {
     "tied": LLAMA | {"tie_word_embeddings": True},

@@ -43,8 +43,8 @@ from peer.run.schedule import ScheduleConfig
 from peer.statesync import run_config
 from peer.system.event_log import KEPT_FILES, LIMIT_BYTES
 from peer.system.home import Home
-from tests.support.join_command import start
-from tests.support.local_training import LocalPeer, assert_equal, sequences, tiny
+from tests.lm.join_command import start
+from tests.lm.local_training import LocalPeer, assert_equal, sequences, tiny
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
 from tests.support.process_swarm import Processes, run_peer
 

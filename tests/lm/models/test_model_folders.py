@@ -18,7 +18,7 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, hub
 from peer.lm.models.tokenizer import load_tokenizer
 from peer.system.home import Home
-from tests.support.fake_huggingface_hub import FakeHub
+from tests.lm.fake_huggingface_hub import FakeHub
 
 TEMPLATE = "{% for message in messages %}<|im_start|>{{ message.role }}\n{{ message.content }}<|im_end|>\n{% endfor %}"
 

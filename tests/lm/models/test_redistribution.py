@@ -29,9 +29,9 @@ from peer.run.definition import RESTRICTED
 from peer.system import runtime
 from peer.system.home import Home
 from peer.system.traffic import MonthlyTraffic
-from tests.support.fake_donor import start_client
-from tests.support.fake_huggingface_hub import FakeHub
-from tests.support.join_command import start
+from tests.lm.fake_huggingface_hub import FakeHub
+from tests.lm.join_command import start
+from tests.statesync.fake_donor import start_client
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
 from tests.support.messages import collect_messages
 

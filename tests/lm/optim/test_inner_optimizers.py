@@ -17,7 +17,7 @@ from peer.lm.optim.config import InnerConfig
 from peer.lm.training.placement import PartwiseOptimizer, state_sizes
 from peer.replica.orthogonalization import COEFFICIENTS, STEPS, orthogonalize
 from peer.replica.state import Tensors
-from tests.support.local_training import (
+from tests.lm.local_training import (
     LocalPeer,
     assert_equal,
     tiny,

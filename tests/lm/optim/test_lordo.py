@@ -26,7 +26,7 @@ from peer.lm.optim.lordo import (
 )
 from peer.replica.checkpoints import checkpoint
 from peer.replica.orthogonalization import as_wide, is_hidden_matrix
-from tests.support.local_training import (
+from tests.lm.local_training import (
     LocalPeer,
     delta_of_ones,
     tiny,

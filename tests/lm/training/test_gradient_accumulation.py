@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from peer.lm.models import causal_lm
 from peer.lm.training.gradient_accumulation import GradientAccumulator, batch_loss
 from peer.lm.training.trainer import Trainer
-from tests.support.local_training import (
+from tests.lm.local_training import (
     LocalPeer,
     gradients,
     limit_memory,

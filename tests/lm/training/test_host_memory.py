@@ -24,8 +24,8 @@ from peer.lm.training.host_memory import export_need, training_need
 from peer.net.memory_network import MemoryNetwork
 from peer.system.home import Home
 from peer.system.units import size
-from tests.support.fake_huggingface_hub import FakeHub
-from tests.support.local_training import LocalPeer, tiny
+from tests.lm.fake_huggingface_hub import FakeHub
+from tests.lm.local_training import LocalPeer, tiny
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 from tests.support.small_machine import set_memory
 

@@ -10,7 +10,7 @@ import pytest
 
 from peer.lm.training.multi_gpu import has_several_processes, is_worker
 
-SCRIPT = Path(__file__).parents[2] / "support" / "multi_gpu_process.py"
+SCRIPT = Path(__file__).with_name("multi_gpu_process.py")
 
 
 def torchrun(processes: int, *arguments: str) -> subprocess.CompletedProcess[str]:

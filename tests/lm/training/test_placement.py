@@ -16,7 +16,7 @@ from peer.lm.training.placement import Placement, choose_placement, pass_bytes, 
 from peer.lm.training.trainer import Trainer
 from peer.replica.orthogonalization import is_hidden_matrix
 from peer.replica.state import State, shapes_of
-from tests.support.local_training import (
+from tests.lm.local_training import (
     LocalPeer,
     assert_equal,
     gradients,

@@ -22,7 +22,7 @@ from peer.lm.training.trainer import Trainer, ValidationSet
 from peer.replica.state import all_finite
 from peer.run.definition import OuterConfig
 from peer.run.schedule import lr_factor
-from tests.support.local_training import (
+from tests.lm.local_training import (
     LocalPeer,
     assert_equal,
     delta_of_ones,

@@ -18,8 +18,8 @@ from peer.averaging.protocol import MESSAGE_EVENTS, TABLE, Event, ExchangeProtoc
 from peer.net.memory_network import MemoryHub
 from peer.net.wire.peer_pb2 import Message, Outcome
 from peer.simulation.virtual_runtime import VirtualProcess
-from tests.support.exchange_peer import ExchangePeer, disable_clipping
-from tests.support.faulty_stream import FaultyNetwork, FaultyStream
+from tests.averaging.exchange_peer import ExchangePeer, disable_clipping
+from tests.averaging.faulty_stream import FaultyNetwork, FaultyStream
 
 SHAPES: dict[str, tuple[int, ...]] = {"w": (256, 128), **{f"v{number}": (96, 128) for number in range(16)}}
 """A model with several slices, each of which takes several frames, so that both sides send acknowledgments."""

@@ -12,8 +12,8 @@ from peer.net.grpc_transport import GrpcTransport
 from peer.net.identity import Identity
 from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.net.wire.peer_pb2 import Message
+from tests.averaging.tcp_proxy import TcpProxy
 from tests.support.forwarding_stream import ForwardingStream
-from tests.support.tcp_proxy import TcpProxy
 
 MessageFault = Callable[["FaultyStream", Message, bool], Awaitable[Message | None]]
 """Maps (stream, message, whether this side sends it) to the message to deliver, or None to drop it."""

@@ -12,7 +12,7 @@ from peer.averaging.protocol import ExchangeState
 from peer.errors import ProtocolError
 from peer.net.wire.peer_pb2 import Frame, Message
 from peer.replica.state import Tensors
-from tests.support.fuzz_input import damage
+from tests.fuzz.input import damage
 from tests.support.tensors import Pair, dense, normal
 
 SHAPES: dict[str, tuple[int, ...]] = {"w": (24, 16), "bias": (10,), "gain": (1,), "running_var": (4,)}

@@ -19,7 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Literal
 
-from tests.support.network_namespace import NetworkNamespace
+from tests.wan.network_namespace import NetworkNamespace
 
 Nat = Literal["full-cone", "port-restricted", "symmetric"]
 """NAT types, by the inbound packets that they forward: any packet to a port that the host has sent from; only

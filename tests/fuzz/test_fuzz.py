@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.fuzz_parsers import PARSERS, Parser, Tally, storm
+from tests.fuzz.parsers import PARSERS, Parser, Tally, storm
 
 INPUTS = 200
 MAX_CPU_S = 5.0

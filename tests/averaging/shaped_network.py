@@ -11,7 +11,7 @@ from peer.net.limits import RateLimits
 from peer.net.memory_network import MemoryHub
 from peer.net.wire.peer_pb2 import Message
 from peer.system import runtime
-from tests.support.faulty_stream import FaultyNetwork, FaultyStream
+from tests.averaging.faulty_stream import FaultyNetwork, FaultyStream
 
 INITIAL_WINDOW_BYTES = 14_600
 HANDSHAKE_ROUND_TRIPS = 3

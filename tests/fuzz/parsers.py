@@ -36,9 +36,9 @@ from peer.run.access import AccessList
 from peer.run.amendment import Amendment, signed_content
 from peer.run.amendment_store import AmendmentStore
 from peer.statesync import run_config
-from tests.support.fuzz_exchange import corrupt_exchange
-from tests.support.fuzz_input import SEEDS, damaged, worded
-from tests.support.fuzz_statesync import ANSWERS, REQUESTS, ask_donor, download
+from tests.fuzz.exchange import corrupt_exchange
+from tests.fuzz.input import SEEDS, damaged, worded
+from tests.fuzz.statesync import ANSWERS, REQUESTS, ask_donor, download
 
 HANDFUL = 25
 """Number of inputs per Hypothesis draw; batching is much faster."""

@@ -21,7 +21,7 @@ from peer.replica.state import Tensors
 from peer.run.definition import Run
 from peer.system import event_log
 from peer.system.event_log import EventLog
-from tests.support.faulty_stream import FaultyNetwork
+from tests.averaging.faulty_stream import FaultyNetwork
 from tests.support.manual_replica import ManualReplica
 
 SHAPES: dict[str, tuple[int, ...]] = {"w": (48, 32)}

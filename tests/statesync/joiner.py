@@ -20,7 +20,7 @@ from peer.statesync.sync import StateSync
 from peer.system import event_log
 from peer.system.event_log import EventLog
 from peer.system.home import Home
-from tests.support.fake_donor import RUN, initial_weights, refuse_calls, weights_of
+from tests.statesync.fake_donor import RUN, initial_weights, refuse_calls, weights_of
 from tests.support.forwarding_stream import ForwardingStream
 from tests.support.manual_replica import ManualReplica
 

@@ -25,7 +25,7 @@ from peer.statesync.download import Download
 from peer.statesync.server import StateServer
 from peer.statesync.state_file import StateFile
 from peer.statesync.transfer import receive_answer
-from tests.support.fuzz_input import worded
+from tests.fuzz.input import worded
 from tests.support.manual_replica import ManualReplica
 
 TIMEOUT_S = 20.0
