@@ -44,7 +44,7 @@ def test_tutorial_commands_work_in_order(tmp_path: Path) -> None:
         assert "bits per byte" in output("peer eval")
         assert "2 peers" in output("peer export our-model")
         assert output("python talk.py").startswith("Call me ")
-        assert "stopped (finished)" in shell.until("cat", lambda log: "stopped" in log)
+        shell.wait_for_output("cat", "stopped (finished)")
         shell.stop_peers()
 
 
@@ -70,16 +70,16 @@ def test_every_command_of_the_runbook_has_its_effect(tmp_path: Path) -> None:
         for step in steps(with_tiny_model(runbook)):
             outputs[step.command] = shell.run(step)
             for words in [words for words in effects if words in step.command]:
-                shell.until("ben", lambda log: effects[words] in log)  # noqa: B023
+                shell.wait_for_output("ben", effects[words])
                 del effects[words]
             if "--finish-in" in step.command:
-                shell.until("ann", lambda log: "serving" in log)
+                shell.wait_for_output("ann", "serving")
         assert not effects
         assert (
             "validation" in outputs["peer status --home ann"]
             and "best" in outputs["peer status --checkpoints --home ann"]
         )
-        assert "this run has finished" in shell.until("cat", lambda log: "stopped" in log)
+        shell.wait_for_output("cat", "this run has finished")
         shell.stop_peers()
     rounds = [event for event in event_log.read(tmp_path / "ben" / "events.jsonl") if event["event"] == "round"]
     assert rounds[-1]["lr"] < rounds[-5]["lr"] <= 0.0005

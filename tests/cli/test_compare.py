@@ -13,8 +13,8 @@ from peer.errors import ConfigError
 from peer.simulation import results
 from peer.simulation.plots import CHARTS
 from peer.simulation.results import Outcome
-from tests.simulation.simulate_command import DEADLINE_S, files, simulate, start, until, write_grid
-from tests.support.process_swarm import children, gone
+from tests.simulation.simulate_command import files, simulate, start, write_grid
+from tests.support.process_swarm import DEADLINE_S, Processes, children, gone
 
 
 def outcomes(folder: Path, label: str) -> list[Outcome]:
@@ -51,10 +51,10 @@ def test_a_failed_run_is_reported_and_finished_runs_are_not_repeated(tmp_path: P
 
 
 @pytest.mark.realtime
-def test_an_interrupted_comparison_keeps_the_finished_runs(tmp_path: Path) -> None:
+def test_an_interrupted_comparison_keeps_the_finished_runs(tmp_path: Path, processes: Processes) -> None:
     write_grid(tmp_path, 16, "rounds = 1000000\nevaluations = 1\n")
-    process = start(tmp_path, "compare", "grid.toml", "--out", "it", "--jobs", "1", "--json")
-    until(lambda: bool(outcomes(tmp_path / "it", "other")), process)
+    process = start(processes, "compare", "grid.toml", "--out", "it", "--jobs", "1", "--json")
+    processes.until(lambda: bool(outcomes(tmp_path / "it", "other")))
     process.send_signal(signal.SIGINT)
     assert process.wait(DEADLINE_S) == 130
     record = json.loads((tmp_path / "out.txt").read_text())
@@ -63,15 +63,15 @@ def test_an_interrupted_comparison_keeps_the_finished_runs(tmp_path: Path) -> No
 
 
 @pytest.mark.realtime
-def test_a_killed_comparison_leaves_no_process(tmp_path: Path) -> None:
+def test_a_killed_comparison_leaves_no_process(tmp_path: Path, processes: Processes) -> None:
     write_grid(tmp_path, 16, "inner_steps = 1000000\n")  # rounds that would take hours
-    process = start(tmp_path, "compare", "grid.toml", "--out", "it", "--jobs", "1")
-    until(lambda: bool(outcomes(tmp_path / "it", "other")), process)
+    process = start(processes, "compare", "grid.toml", "--out", "it", "--jobs", "1")
+    processes.until(lambda: bool(outcomes(tmp_path / "it", "other")))
     workers = children(process.pid)
     assert workers
     process.kill()
     process.wait()
-    until(lambda: gone(workers))
+    processes.until(lambda: gone(workers))
 
 
 def test_invalid_run_is_reported_before_any_simulation_starts(tmp_path: Path) -> None:

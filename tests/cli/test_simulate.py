@@ -16,7 +16,8 @@ from peer.errors import ConfigError
 from peer.simulation import config, results
 from peer.simulation.plots import CHARTS
 from peer.simulation.results import FILE
-from tests.simulation.simulate_command import DEADLINE_S, TEXT, TINY, files, simulate, start, until
+from tests.simulation.simulate_command import TEXT, TINY, files, simulate, start
+from tests.support.process_swarm import DEADLINE_S, Processes
 
 
 @pytest.fixture(scope="module")
@@ -91,27 +92,31 @@ def test_the_options_reach_the_experiment_and_the_default_folder_is_new(base: Pa
 
 
 @pytest.mark.realtime
-def test_an_interrupt_ends_the_simulation_after_the_round_and_keeps_its_results(base: Path, tmp_path: Path) -> None:
-    process = start(tmp_path, "--run", str(base / "run.toml"), "--rounds", "1000000", "--out", "it", "--json")
-    until((tmp_path / "it" / FILE).exists, process)
+def test_an_interrupt_ends_the_simulation_after_the_round_and_keeps_its_results(
+    base: Path, tmp_path: Path, processes: Processes
+) -> None:
+    process = start(processes, "--run", str(base / "run.toml"), "--rounds", "1000000", "--out", "it", "--json")
+    processes.until((tmp_path / "it" / FILE).exists)
     process.send_signal(signal.SIGINT)
     assert process.wait(DEADLINE_S) == 130
     outcome = results.read(tmp_path / "it" / FILE).outcome
     assert outcome.rounds < 1000000
     record = json.loads((tmp_path / "out.txt").read_text())
     assert record["rounds"] == outcome.rounds
-    assert f"interrupted after round {outcome.rounds} of 1000000" in (tmp_path / "err.txt").read_text()
+    assert f"interrupted after round {outcome.rounds} of 1000000" in processes.log("simulate")
     assert (tmp_path / "it" / CHARTS[0].file).exists()
 
 
 @pytest.mark.realtime
-def test_a_second_interrupt_ends_the_simulation_within_the_round(base: Path, tmp_path: Path) -> None:
+def test_a_second_interrupt_ends_the_simulation_within_the_round(
+    base: Path, tmp_path: Path, processes: Processes
+) -> None:
     # The only round would take hours.
     run = ("--run", str(base / "run.toml"), "--rounds", "1", "--inner-steps", "1000000")
-    process = start(tmp_path, *run, "--out", "it")
-    until((tmp_path / "it" / FILE).exists, process)
+    process = start(processes, *run, "--out", "it")
+    processes.until((tmp_path / "it" / FILE).exists)
     process.send_signal(signal.SIGINT)
-    until(lambda: "press Ctrl-C again" in (tmp_path / "err.txt").read_text(), process)
+    processes.until(lambda: "press Ctrl-C again" in processes.log("simulate"))
     process.send_signal(signal.SIGINT)
     assert process.wait(DEADLINE_S) == 130
     assert results.read(tmp_path / "it" / FILE).outcome.rounds == 0

@@ -22,6 +22,7 @@ from peer.statesync.download import Download
 from peer.statesync.state_file import StateFile
 from peer.swarm import EXIT_TIMEOUT_S
 from peer.system import runtime
+from tests.support.memory_swarm import MemorySwarm
 from tests.support.messages import collect_messages
 from tests.support.script import Script, flatten
 from tests.support.small_cnn import batch_loss, small_cnn
@@ -32,9 +33,9 @@ RUN = peer.Run("ending", rounds=16, round_seconds=5, exchange=peer.ExchangeConfi
 NON_IID = replace(RUN, exchange=replace(RUN.exchange, non_iid=True))
 
 
-def start(folder: Path, names: str, run: peer.Run = RUN, **settings: Any) -> tuple[MemoryHub, list[Script]]:
-    hub = MemoryHub()
-    return hub, [Script(hub, folder / name, run, **settings) for name in names.split()]
+def start(folder: Path, names: str, run: peer.Run = RUN, **settings: Any) -> tuple[MemorySwarm, list[Script]]:
+    swarm = MemorySwarm(folder, run)
+    return swarm, [Script(swarm, name, **settings) for name in names.split()]
 
 
 async def results(*scripts: Script) -> list[bool]:
@@ -64,11 +65,11 @@ async def test_a_script_that_stalls_ends_on_the_model_of_the_swarm(
     tmp_path: Path, steps: int, until_round: int
 ) -> None:
     messages = collect_messages()
-    hub, (ann, ben) = start(tmp_path, "ann ben")
+    swarm, (ann, ben) = start(tmp_path, "ann ben")
     ben.may_step = lambda: ben.steps < steps or ann.round >= until_round
     await assert_one_model(ann, ben)
     assert not [each for each in messages if "too slow" in each]
-    await assert_one_model(Script(hub, tmp_path / "ann", RUN), ben)  # after a restart
+    await assert_one_model(Script(swarm, "ann"), ben)  # after a restart
 
 
 async def test_a_script_that_stalls_until_the_others_are_gone_has_downloaded_their_model(tmp_path: Path) -> None:
@@ -80,14 +81,14 @@ async def test_a_script_that_stalls_until_the_others_are_gone_has_downloaded_the
 
 async def test_peers_that_miss_each_other_at_the_end_say_so_until_they_meet_again(tmp_path: Path) -> None:
     run = replace(RUN, rounds=5)  # Ben is never far enough behind to download a model.
-    hub, (ann, ben) = start(tmp_path, "ann ben", run)
+    swarm, (ann, ben) = start(tmp_path, "ann ben", run)
     await ben.reach(2)
     ben.process.suspend()
     assert not await ann.result
     ben.process.resume()
     assert not await ben.result
-    assert not await Script(hub, tmp_path / "ben", run).result
-    await assert_one_model(Script(hub, tmp_path / "ann", run), Script(hub, tmp_path / "ben", run))
+    assert not await Script(swarm, "ben").result
+    await assert_one_model(Script(swarm, "ann"), Script(swarm, "ben"))
 
 
 @pytest.mark.parametrize("stopped_round", [2, 5])
@@ -95,13 +96,13 @@ async def test_serving_on_all_peers_repairs_a_run_whose_end_one_of_them_has_miss
     tmp_path: Path, stopped_round: int
 ) -> None:
     run = replace(RUN, rounds=5)
-    hub, (ann, ben) = start(tmp_path, "ann ben", run)
+    swarm, (ann, ben) = start(tmp_path, "ann ben", run)
     await ben.reach(stopped_round)
     ben.swarm.stop()
     # Ben is expected back only if he has trained until the end.
     assert await results(ann, ben) == [stopped_round < run.rounds, False]
-    assert not await Script(hub, tmp_path / "ben", run).result
-    ann, ben = (Script(hub, tmp_path / name, run, serve=True) for name in ("ann", "ben"))
+    assert not await Script(swarm, "ben").result
+    ann, ben = (Script(swarm, name, serve=True) for name in ("ann", "ben"))
     await ann.until(lambda: ann.phase == ben.phase == "serving")
     ann.swarm.stop()
     ben.swarm.stop()
@@ -113,8 +114,8 @@ async def test_serving_on_all_peers_repairs_a_run_whose_end_one_of_them_has_miss
 async def test_a_peer_that_is_paused_over_the_end_takes_the_served_model(
     tmp_path: Path, run: peer.Run, paused_round: int
 ) -> None:
-    hub, (ann, ben) = start(tmp_path, "ann ben", run, serve=True)
-    cat = Script(hub, tmp_path / "cat", run)
+    swarm, (ann, ben) = start(tmp_path, "ann ben", run, serve=True)
+    cat = Script(swarm, "cat")
     for script in (ann, ben, cat):
         script.options["eval_fn"] = lambda script=script: batch_loss(script.model, script.seed if run is NON_IID else 0)
     await cat.reach(paused_round)
@@ -159,7 +160,7 @@ async def test_peers_that_are_paused_until_the_others_are_gone_do_not_confirm_ea
 async def test_a_late_joiner_is_not_given_the_snapshot_of_an_earlier_export(tmp_path: Path) -> None:
     """The model is large enough for its snapshot to be kept until the run ends."""
     run = replace(RUN, rounds=8, round_seconds=1.0)
-    hub, (ann, ben) = start(tmp_path, "ann ben", run)
+    swarm, (ann, ben) = start(tmp_path, "ann ben", run)
     ben.may_step = lambda: ann.phase != "finishing" or cat.result.done()  # Ann keeps waiting for Ben.
 
     def add_frozen_tensor(script: Script) -> None:
@@ -170,13 +171,13 @@ async def test_a_late_joiner_is_not_given_the_snapshot_of_an_earlier_export(tmp_
     await ann.reach(1)
     components = ann.swarm.node.components
     assert components is not None
-    await (exporter := MemoryNetwork(hub, "exporter")).start(lambda stream: asyncio.sleep(0))
+    await (exporter := MemoryNetwork(swarm.hub, "exporter")).start(lambda stream: asyncio.sleep(0))
     file = StateFile(tmp_path / "export", BlockLayout.of(components.replica.state, is_exact=True))
-    await Download(exporter, run, file, lambda donor, size: None).fetch_from(hub.records[run.run_id, "ann"])
+    await Download(exporter, run, file, lambda donor, size: None).fetch_from(swarm.hub.records[run.run_id, "ann"])
     await ann.until(lambda: ann.phase == "finishing")
     await ben.crash()
     assert components.state_server.snapshot is not None
-    cat = Script(hub, tmp_path / "cat", run)
+    cat = Script(swarm, "cat")
     add_frozen_tensor(cat)
     await cat.until(lambda: cat.events("state-decision"))
     assert_close(cat.weights, ann.weights)
@@ -184,14 +185,14 @@ async def test_a_late_joiner_is_not_given_the_snapshot_of_an_earlier_export(tmp_
 
 
 async def test_a_peer_whose_partner_has_said_goodbye_ends_with_the_model_of_the_run(tmp_path: Path) -> None:
-    hub, (ann, ben) = start(tmp_path, "ann ben")
+    swarm, (ann, ben) = start(tmp_path, "ann ben")
     await ben.reach(5)
     assert not await ben.stop()
     assert await ann.result
     assert (ann.verdict, ben.verdict) == ("one-model", "unfinished")
-    assert await Script(hub, tmp_path / "ann", RUN).result
+    assert await Script(swarm, "ann").result
     await asyncio.sleep(100)
-    assert not await Script(hub, tmp_path / "ben", RUN).result  # Ben trains a second model, and knows it.
+    assert not await Script(swarm, "ben").result  # Ben trains a second model, and knows it.
 
 
 async def test_peers_that_crash_one_after_another_are_forgotten(tmp_path: Path) -> None:
@@ -204,9 +205,9 @@ async def test_peers_that_crash_one_after_another_are_forgotten(tmp_path: Path) 
 
 @pytest.mark.parametrize(("cut_off", "expected"), [("dan", [True, True, True, False]), ("cat dan", [False] * 4)])
 async def test_only_the_majority_of_a_partition_succeeds(tmp_path: Path, cut_off: str, expected: list[bool]) -> None:
-    hub, scripts = start(tmp_path, "ann ben cat dan", replace(RUN, rounds=24))
+    swarm, scripts = start(tmp_path, "ann ben cat dan", replace(RUN, rounds=24))
     await scripts[0].reach(3)
-    hub.partition(cut_off.split())
+    swarm.hub.partition(cut_off.split())
     assert await results(*scripts) == expected
     assert scripts[-1].verdict == "unconfirmed"
 
@@ -282,18 +283,18 @@ async def test_a_peer_keeps_its_weights_if_a_partner_turns_hostile_in_the_final_
 
 
 async def test_a_script_that_exits_without_finishing_does_not_wait_for_the_run(tmp_path: Path) -> None:
-    hub, (ann,) = start(tmp_path, "ann", replace(RUN, rounds=1000))
+    swarm, (ann,) = start(tmp_path, "ann", replace(RUN, rounds=1000))
 
     def train_and_exit() -> float:
         model = small_cnn()
-        swarm = peer.Swarm(ann.swarm.run, tmp_path / "ben", organize=False, network=MemoryNetwork(hub, "ben"))
-        opt = peer.Optimizer(swarm, model, torch.optim.SGD(model.parameters()))
+        ben = peer.Swarm(swarm.run, tmp_path / "ben", organize=False, network=MemoryNetwork(swarm.hub, "ben"))
+        opt = peer.Optimizer(ben, model, torch.optim.SGD(model.parameters()))
         for _ in range(10):
             runtime.sleep(1)
             opt.step()
         began_s = runtime.monotonic()
-        swarm._leave_at_exit()
-        assert swarm.end is not None and swarm.end.verdict == "unfinished"
+        ben._leave_at_exit()
+        assert ben.end is not None and ben.end.verdict == "unfinished"
         return runtime.monotonic() - began_s
 
     await ann.reach(1)

@@ -16,19 +16,20 @@ from torch import Tensor, nn
 import peer
 from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.system.home import Home
+from tests.support.memory_swarm import MemorySwarm
 from tests.support.messages import collect_messages
 from tests.support.script import Script
 
 RUN = peer.Run("friends", rounds=30, round_seconds=10)
 
 
-def friend(hub: MemoryHub, home: Path, run: peer.Run, classes: list[int]) -> Script:
+def friend(swarm: MemorySwarm, name: str, classes: list[int]) -> Script:
     """Start a script that has its own initial weights, and only some of four classes to train and validate on."""
 
     def loss_of(model: nn.Module, seed: int) -> Tensor:
         return nn.functional.cross_entropy(model(5 * torch.eye(4)[classes]), torch.tensor(classes))
 
-    script = Script(hub, home, run)
+    script = Script(swarm, name)
     torch.manual_seed(classes[0])
     script.model, script.loss_of, script.lr = nn.Sequential(nn.Linear(4, 4)), loss_of, 0.05
     script.options = {"eval_fn": lambda: loss_of(script.model, 0).item()}
@@ -38,15 +39,14 @@ def friend(hub: MemoryHub, home: Path, run: peer.Run, classes: list[int]) -> Scr
 @pytest.mark.virtual
 @pytest.mark.parametrize("non_iid", [False, True])
 async def test_friends_with_different_classes_are_told_about_non_iid(tmp_path: Path, non_iid: bool) -> None:
-    messages, hub = collect_messages(), MemoryHub()
-    run = replace(RUN, exchange=replace(RUN.exchange, non_iid=non_iid))
-    ann = friend(hub, tmp_path / "ann", run, [0, 1])
+    swarm = MemorySwarm(tmp_path, replace(RUN, exchange=replace(RUN.exchange, non_iid=non_iid)))
+    ann = friend(swarm, "ann", [0, 1])
     await ann.reach(5)
-    ben = friend(hub, tmp_path / "ben", run, [2, 3])
+    ben = friend(swarm, "ben", [2, 3])
     assert list(await asyncio.gather(ann.result, ben.result)) == [non_iid, non_iid]
     if not non_iid:
         alarms = [each["detail"] for script in (ann, ben) for each in script.alarms("no-exchanges") if each["on"]]
-        verdicts = [each for each in messages if "did not end on one model" in each]
+        verdicts = [each for each in swarm.messages if "did not end on one model" in each]
         assert len(alarms) == len(verdicts) == 2
         assert all("non_iid" in each and "--max-upload" not in each for each in (*alarms, *verdicts))
 

@@ -15,6 +15,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 import peer
 from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.replica.state import hash_model, state_of
+from tests.support.memory_swarm import MemorySwarm
 from tests.support.messages import collect_messages
 from tests.support.script import Script
 
@@ -36,13 +37,13 @@ async def test_a_joiner_names_an_unshared_tensor_that_differs_by_more_than_its_d
     tmp_path: Path, seed: int, dtype: torch.dtype
 ) -> None:
     def start(name: str, model: nn.Module) -> Script:
-        script = Script(hub, tmp_path / name, RUN)
+        script = Script(swarm, name)
         script.model = model
         script.options = {"share_frozen": False}
         script.loss_of = lambda model, _: model.get_submodule("head")(torch.ones(64)).square().sum()
         return script
 
-    hub = MemoryHub()
+    swarm = MemorySwarm(tmp_path, RUN)
     messages = collect_messages()
     await (ann := start("ann", with_frozen_pooler(0))).reach(8)
     ben = start("ben", with_frozen_pooler(seed, dtype))

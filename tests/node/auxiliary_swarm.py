@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -21,9 +20,10 @@ from peer.run.access import AccessList
 from peer.run.amendment import Amendment
 from peer.run.amendment_store import AmendmentStore
 from peer.run.organizer import sign_and_save
-from peer.simulation.virtual_runtime import VirtualProcess
 from peer.system import runtime
 from peer.system.home import Home
+from tests.support.memory_swarm import MemorySwarm
+from tests.support.script import Script
 
 SHAPE = (256, 128)
 """The smallest matrix that has 16 slices."""
@@ -38,32 +38,39 @@ SERVERS = ("a" * 32, "b" * 32)
 RUN = peer.Run("auxiliary", rounds=1000, round_seconds=20.0)
 
 
-class AuxiliarySwarm:
-    """Starts peers by name. The optimum is 1 everywhere.
+class _TimedScript(Script):
+    """A script with another body, whose events have the virtual time in the key "at_s"."""
+
+    body: Callable[[peer.Swarm], None]
+
+    def main(self) -> bool:
+        self.body(self.swarm)
+        return True
+
+    def _record(self, event: EventRecord) -> None:
+        super()._record(event | {"at_s": runtime.monotonic()})
+
+
+class AuxiliarySwarm(MemorySwarm):
+    """Starts members and servers. The optimum is 1 everywhere.
 
     Attributes:
-        events: The event log of each peer, with the virtual time in the key "at_s".
         initial: The value of the initial weights. At the optimum, the peers only add noise.
         gradients: Functions that replace the gradients of some peers.
     """
 
     def __init__(self, folder: Path, run: peer.Run = RUN, sweep_s: float = 16.0, latency_s: float = 0.0) -> None:
-        organizer = Identity(bytes(32))
-        self.run = run.sign(organizer)
+        self._organizer = Identity(bytes(32))
+        super().__init__(folder, run.sign(self._organizer))
         self.hub = MemoryHub(counts_headers=False)
-        self.events = defaultdict[str, list[EventRecord]](list)
-        self.swarms: dict[str, peer.Swarm] = {}
         self.gradients: dict[str, Callable[[Tensor], Tensor]] = {}
         self.initial = 1.0
         self.upload = SWEEP_BITS / sweep_s
-        self._folder = folder
         self._latency_s = latency_s
-        self._organizer = organizer
-        self._threads: list[asyncio.Future[None]] = []
 
     def start_members(self, count: int, frozen: bool = False, **settings: Any) -> list[str]:
         """Start further peers that train, optionally with a frozen tensor that they do not share."""
-        names = [f"member-{len(self.swarms) + index}" for index in range(count)]
+        names = [f"member-{len(self.peers) + index}" for index in range(count)]
         for name in names:
             settings = {"max_upload": self.upload} | settings
             self._start(name, lambda swarm, name=name: self._train(name, swarm, frozen), 2 * self.upload, settings)  # type: ignore[misc]
@@ -75,23 +82,15 @@ class AuxiliarySwarm:
 
     def weights(self, name: str) -> Tensor:
         """Return a peer's trained tensor."""
-        components = self.swarms[name].node.components
-        assert components is not None
-        return components.replica.state.weights["w"].detach()
+        return self.node(name).replica.state.weights["w"].detach()
 
     def exchanges(self, name: str, partner: str | None = None, since_s: float = 0.0) -> list[EventRecord]:
         """Return a peer's completed exchanges, optionally only those with one partner."""
-        found = [each for each in self.events[name] if each["event"] == "exchange" and each["at_s"] >= since_s]
+        found = [each for each in self.events(name, "exchange") if each["at_s"] >= since_s]
         return [each for each in found if partner in (None, each["partner"])]
 
-    async def close(self) -> None:
-        """Stop all peers, and raise their exceptions."""
-        for swarm in self.swarms.values():
-            swarm.stop()
-        await asyncio.gather(*self._threads)
-
     def _start(self, name: str, script: Callable[[peer.Swarm], None], up_bits_per_s: float, settings: Any) -> None:
-        home = Home(self._folder / name)
+        home = Home(self.folder / name)
         home.create()
         access = AccessList(auxiliaries={each: f"{each}:1" for each in SERVERS})
         if not home.amendment(self.run.run_id).exists():
@@ -102,19 +101,7 @@ class AuxiliarySwarm:
         connection = Connection(up_bits_per_s, latency_s=self._latency_s)
         asyncio.get_running_loop().call_later(DOWNLOAD_S, setattr, network, "connection", connection)
         config = replace(peer.SwarmConfig(share=1.0), **settings)
-
-        def log(record: EventRecord) -> None:
-            self.events[name].append(record | {"at_s": runtime.monotonic()})
-
-        swarm = self.swarms[name] = peer.Swarm(
-            self.run, home, organize=False, config=config, on_event=log, network=network
-        )
-
-        def run_script() -> None:
-            with swarm:
-                script(swarm)
-
-        self._threads.append(VirtualProcess(name).start_thread(run_script))
+        _TimedScript(self, name, network=network, config=config).body = script
 
     def _train(self, name: str, swarm: peer.Swarm, frozen: bool) -> None:
         model = nn.ParameterDict({"w": nn.Parameter(torch.full(SHAPE, self.initial))})

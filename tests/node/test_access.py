@@ -20,7 +20,7 @@ from peer.monitoring.status import read_status
 from peer.net.base import Network, open_request
 from peer.net.identity import Identity
 from peer.net.join_link import JoinLink
-from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.net.memory_network import MemoryNetwork
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import AmendmentRequest, Inquiry, Message, Offer, RunRequest, StateRequest, SummaryRequest
 from peer.run import invitations, organizer
@@ -29,7 +29,6 @@ from peer.statesync.run_config import RUN, fetch_run_config
 from peer.system.home import Home
 from tests.statesync.fake_donor import start_client
 from tests.support.memory_swarm import CONNECTION, MemorySwarm, tiny_run
-from tests.support.messages import collect_messages
 from tests.support.script import Script
 
 pytestmark = pytest.mark.virtual
@@ -106,7 +105,7 @@ async def test_strangers_with_the_definition_are_not_members_even_if_they_are_mo
         assert swarm.events(name, "start")[0]["round"] == 0
         assert [each.peer_id for each in swarm.members(name).live] == [other]
         assert {each["partner"] for each in swarm.events(name, "exchange")} == {other}
-        assert swarm.networks[name].swarm_size(swarm.run.run_id).size == 2
+        assert swarm.peers[name].network.swarm_size(swarm.run.run_id).size == 2
     await swarm.stop()
 
 
@@ -129,8 +128,7 @@ async def test_the_shared_link_is_void_once_the_organizer_restarts_with_invitati
     swarm.join(swarm.organizer, home=swarm.home)
     ada = swarm.join_with(swarm.invite("Ada"))
     await swarm.join_and_exchange("eve")
-    swarm.daemons[swarm.organizer].stop()
-    await swarm.lives[swarm.organizer]
+    await swarm.peers[swarm.organizer].stop()
     swarm.join(swarm.organizer, home=swarm.home, invitation_only=True)
     await swarm.until(lambda: swarm.events("eve", "pause") and len(swarm.events(swarm.organizer, "start")) == 2)
     assert swarm.events("eve", "pause")[-1]["reason"] == "uninvited"
@@ -144,7 +142,7 @@ async def test_the_shared_link_is_void_once_the_organizer_restarts_with_invitati
         await fetch_run_config(fay, swarm.run.link(), Manifest, tmp_path)
     for name in (swarm.organizer, ada):
         assert not swarm.events(name, "start")[-1]["link"]
-        assert not JoinLink.parse(swarm.daemons[name].swarm.link).secret
+        assert not JoinLink.parse(swarm.daemon(name).swarm.link).secret
     await swarm.stop()
 
 
@@ -155,8 +153,7 @@ async def test_a_member_waits_until_a_peer_knows_of_its_invitation(tmp_path: Pat
     organizer.require_invitations(swarm.home, swarm.run)
     ada = swarm.join_with(swarm.invite("Ada"))
     await asyncio.sleep(60)
-    swarm.daemons[ada].stop()
-    await swarm.lives[ada]
+    await swarm.peers[ada].stop()
     swarm.join(ada)  # A restart needs no link.
     await asyncio.sleep(60)
     assert len(swarm.events(ada, "pause")) == 2 and not swarm.events(ada, "start")
@@ -184,8 +181,7 @@ async def test_an_invited_member_can_insist_on_an_invitation_only_run(tmp_path: 
     with pytest.raises(ConfigError, match="not invitation-only"):
         await life
     assert not swarm.events(link.identity.peer_id, "exchange")
-    swarm.daemons[swarm.organizer].stop()
-    await swarm.lives[swarm.organizer]
+    await swarm.peers[swarm.organizer].stop()
 
 
 async def test_the_status_of_a_running_peer_does_not_show_a_void_link(tmp_path: Path) -> None:
@@ -238,18 +234,17 @@ async def test_members_keep_their_credit_after_they_and_the_observer_have_left(t
 
 async def test_an_organizer_resumes_its_run_from_the_swarm_with_only_its_keys(tmp_path: Path) -> None:
     run = peer.Run("mine", rounds=1000, inner_steps=3)
-    hub = MemoryHub()
-    messages = collect_messages()
-    first = Script(hub, tmp_path / "ann", run, organize=True)
+    swarm = MemorySwarm(tmp_path, run)
+    first = Script(swarm, "ann", organize=True)
     await first.reach(1)
-    assert any("back up organizer.key and identity.key" in each for each in messages)
-    member = Script(hub, tmp_path / "ben", first.swarm.run)
+    assert any("back up organizer.key and identity.key" in each for each in swarm.messages)
+    member = Script(swarm, "ben", first.swarm.run)
     await member.reach(10)
     await first.crash()
     (restored := tmp_path / "restored").mkdir()
     for name in ("organizer.key", "identity.key"):
         shutil.copy(first.home.path / name, restored)
-    second = Script(hub, restored, run, organize=True)
+    second = Script(swarm, "restored", organize=True)
     await second.until(lambda: second.events("exchange"))
     assert second.swarm.run.link() == first.swarm.run.link()
     assert second.events("start")[0]["how"] == "caught-up" and second.events("start")[0]["round"] >= 10

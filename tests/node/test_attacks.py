@@ -6,7 +6,6 @@ import asyncio
 import shutil
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -24,7 +23,7 @@ from peer.system import runtime
 from tests.statesync.fake_donor import RUN as DONOR_RUN
 from tests.statesync.fake_donor import FakeDonor, start_client, start_donors
 from tests.statesync.joiner import Joiner
-from tests.support.messages import collect_messages
+from tests.support.memory_swarm import MemorySwarm
 from tests.support.script import Script
 
 pytestmark = pytest.mark.virtual
@@ -32,13 +31,8 @@ pytestmark = pytest.mark.virtual
 RUN = peer.Run("attacked", rounds=1000, round_seconds=5)
 
 
-def join(hub: MemoryHub, home: Path, run: peer.Run, **settings: Any) -> Script:
-    return Script(hub, home, run, link=str(run.link()), **settings)
-
-
-async def stop(*scripts: Script) -> None:
-    for script in scripts:
-        await script.stop()
+def join(swarm: MemorySwarm, name: str) -> Script:
+    return Script(swarm, name, link=str(swarm.run.link()))
 
 
 # ---------------------------------------------------------------- the bound on the progress
@@ -72,35 +66,32 @@ async def test_an_organizer_whose_clock_was_ahead_corrects_the_start(tmp_path: P
         def time(self) -> float:
             return super().time() + 86_400
 
-    hub = MemoryHub()
-    run = Early("early").context.run(peer.create_run, RUN, tmp_path / "ann")
-    ann = Script(hub, tmp_path / "ann", run)
+    swarm = MemorySwarm(tmp_path, Early("early").context.run(peer.create_run, RUN, tmp_path / "ann"))
+    ann = Script(swarm, "ann")
     await ann.reach(20)
-    ben = join(hub, tmp_path / "ben", run)
+    ben = join(swarm, "ben")
     await ben.until(lambda: ben.events("exchange"))
     assert ben.events("start")[0]["round"] >= 20 and not ann.events("amendment")
-    await stop(ann, ben)
+    await swarm.stop()
 
 
 # ---------------------------------------------------------------- no second history
 
 
 async def test_newcomers_wait_while_the_only_trained_peer_is_offline(tmp_path: Path) -> None:
-    hub = MemoryHub()
-    messages = collect_messages()
-    run = peer.create_run(RUN, tmp_path / "ann")
-    ann = Script(hub, tmp_path / "ann", run)
+    swarm = MemorySwarm(tmp_path, peer.create_run(RUN, tmp_path / "ann"))
+    ann = Script(swarm, "ann")
     await ann.reach(12)
     await ann.crash()
-    newcomers = [join(hub, tmp_path / name, run) for name in ("ben", "cat", "dan")]
+    newcomers = [join(swarm, name) for name in ("ben", "cat", "dan")]
     await asyncio.sleep(200)
-    assert not any(each.steps for each in newcomers) and any("--start-over" in each for each in messages)
+    assert not any(each.steps for each in newcomers) and any("--start-over" in each for each in swarm.messages)
     assert read_status(newcomers[0].home).state == "searching"
-    ann = Script(hub, tmp_path / "ann", run)
+    ann = Script(swarm, "ann")
     for each in newcomers:
         await each.reach(1)
         assert each.events("start")[0]["round"] >= 12
-    await stop(ann, *newcomers)
+    await swarm.stop()
 
 
 @pytest.mark.parametrize("start_over", [False, True])
@@ -110,20 +101,19 @@ async def test_a_restored_organizer_trains_alone_only_if_it_is_told_to(tmp_path:
     for key in (tmp_path / "lost").glob("*.key"):
         shutil.copy(key, restored)
     for _ in range(2):  # The second start no longer looks like a restored home.
-        script = Script(MemoryHub(), restored, RUN, organize=True, start_over=start_over)
+        script = Script(MemorySwarm(tmp_path, RUN), "restored", organize=True, start_over=start_over)
         await asyncio.sleep(30)
         assert bool(script.steps) == start_over
         assert not await script.stop()
 
 
 async def test_joiners_start_together_with_an_organizer_that_waits_for_them(tmp_path: Path) -> None:
-    hub = MemoryHub()
-    run = peer.create_run(replace(RUN, peers=3), tmp_path / "ann")
-    scripts = [join(hub, tmp_path / "ben", run), Script(hub, tmp_path / "ann", run), join(hub, tmp_path / "cat", run)]
+    swarm = MemorySwarm(tmp_path, peer.create_run(replace(RUN, peers=3), tmp_path / "ann"))
+    scripts = [join(swarm, "ben"), Script(swarm, "ann"), join(swarm, "cat")]
     for each in scripts:
         await each.reach(1)
     assert [each.events("start")[0]["round"] for each in scripts] == [0, 0, 0]
-    await stop(*scripts)
+    await swarm.stop()
 
 
 # ---------------------------------------------------------------- silence and false hashes
@@ -165,16 +155,17 @@ async def test_a_donor_cannot_pass_on_a_false_hash_under_an_empty_one(tmp_path: 
 
 
 async def test_streams_without_a_ticket_take_no_slot(tmp_path: Path) -> None:
-    hub = MemoryHub()
-    run = peer.create_run(RUN, tmp_path / "ann")
-    ann = Script(hub, tmp_path / "ann", run)
+    swarm = MemorySwarm(tmp_path, peer.create_run(RUN, tmp_path / "ann"))
+    ann = Script(swarm, "ann")
     await ann.reach(1)
-    record: Member = hub.records[run.run_id, "ann"]
-    strangers = [await start_client(hub, f"eve{at}") for at in range(4 * MAX_INCOMING_STREAMS // MAX_STREAMS_PER_PEER)]
+    record: Member = swarm.hub.records[swarm.run.run_id, "ann"]
+    strangers = [
+        await start_client(swarm.hub, f"eve{at}") for at in range(4 * MAX_INCOMING_STREAMS // MAX_STREAMS_PER_PEER)
+    ]
     silent = [await each.dial(record.addresses[0], 5) for each in strangers for _ in range(MAX_STREAMS_PER_PEER)]
-    ben: MemoryNetwork = await start_client(hub, "ben")
+    ben: MemoryNetwork = await start_client(swarm.hub, "ben")
     stream = await ben.dial(record.addresses[0], 5)
-    await stream.send(Message(summary_request=SummaryRequest(), ticket=run.ticket("ben")), 5)
+    await stream.send(Message(summary_request=SummaryRequest(), ticket=swarm.run.ticket("ben")), 5)
     answer = await stream.receive(1)
     assert answer is not None and answer.HasField("summary")
     await asyncio.sleep(1)

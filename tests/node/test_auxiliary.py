@@ -16,6 +16,7 @@ from peer.averaging.matchmaker import AMPLE_SHARE, LIMITED_SHARE
 from peer.replica.auxiliary import auxiliary_weight
 from peer.run.definition import ExchangeConfig, OuterConfig
 from peer.simulation.virtual_runtime import run_virtual
+from peer.system import runtime
 from tests.node.auxiliary_swarm import RUN, SERVERS, AuxiliarySwarm
 
 SERVER, SECOND = SERVERS
@@ -28,7 +29,7 @@ def play(folder: Path, scenario: Callable[[AuxiliarySwarm], Awaitable[T]], **opt
         try:
             return await scenario(swarm)
         finally:
-            await swarm.close()
+            await swarm.stop()
 
     return run_virtual(main(), seed=0)
 
@@ -54,7 +55,7 @@ def test_it_brings_peers_with_thin_uplinks_closer_together(tmp_path: Path) -> No
         await asyncio.sleep(130)
         if has_server:
             assert share_of_upload(swarm, members, SERVER, 40) == pytest.approx(LIMITED_SHARE, abs=0.1)
-            assert not [each for log in swarm.events.values() for each in log if each["event"] == "alarm"]
+            assert not [each for log in swarm.records.values() for each in log if each["event"] == "alarm"]
         return divergence(swarm, members)
 
     run = replace(
@@ -147,8 +148,11 @@ def test_two_share_the_load_and_a_killed_one_is_replaced_and_taken_back(tmp_path
         assert 8 * used / 80 > 0.85 * len(members) * swarm.upload
         await asyncio.sleep(102)
         swarm.hub.partition([SECOND])
-        await asyncio.sleep(160)
-        assert share_of_upload(swarm, members, SERVER, 380) > 0.6
+        returned_s = runtime.monotonic()
+        await swarm.until(lambda: swarm.exchanges(SERVER, since_s=returned_s))  # It first downloads the model.
+        assert (resumed_s := runtime.monotonic()) - returned_s < 160
+        await asyncio.sleep(100)
+        assert share_of_upload(swarm, members, SERVER, resumed_s + 20) > 0.6
 
     play(tmp_path, scenario)
 
@@ -197,7 +201,7 @@ def test_it_pauses_at_its_quota(tmp_path: Path) -> None:
         swarm.start_members(2)
         swarm.start_server(quota=150_000)
         await asyncio.sleep(120)
-        (pause,) = (each for each in swarm.events[SERVER] if each["event"] == "pause")
+        (pause,) = swarm.events(SERVER, "pause")
         assert pause["reason"] == "quota"
         assert swarm.exchanges(SERVER) and not swarm.exchanges(SERVER, since_s=pause["at_s"] + 2)
 
@@ -210,8 +214,8 @@ def test_it_serves_the_final_adapter_of_a_run_whose_base_model_it_lacks(tmp_path
         members = swarm.start_members(2, frozen=True)
         swarm.start_server()
         await asyncio.sleep(200)
-        assert all(swarm.swarms[each].end and swarm.swarms[each].is_one_model for each in members)
-        assert swarm.swarms[SERVER].is_one_model
+        assert all(swarm.peers[each].swarm.end and swarm.peers[each].swarm.is_one_model for each in members)
+        assert swarm.peers[SERVER].swarm.is_one_model
         (joiner,) = swarm.start_members(1, frozen=True)
         await asyncio.sleep(100)
         torch.testing.assert_close(swarm.weights(joiner), swarm.weights(SERVER), rtol=0, atol=0)

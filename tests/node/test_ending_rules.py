@@ -17,6 +17,7 @@ from peer.net.records.summary import StateSummary
 from peer.node.ending import MIN_PATIENCE_S
 from peer.run.amendment import Amendment, Rollback
 from peer.system import runtime
+from tests.support.memory_swarm import MemorySwarm
 from tests.support.script import Script
 
 pytestmark = pytest.mark.virtual
@@ -35,26 +36,26 @@ def publish(hub: MemoryHub, summary: StateSummary, has_left: bool = False, life_
 async def test_a_final_model_votes_unless_this_peer_has_trained_far_past_it(
     tmp_path: Path, round: int, is_one_model: bool
 ) -> None:
-    hub = MemoryHub()
-    ann = Script(hub, tmp_path / "ann", RUN)
+    swarm = MemorySwarm(tmp_path, RUN)
+    ann = Script(swarm, "ann")
     await ann.reach(1)
-    publish(hub, replace(FINAL, round=round), has_left=True)
+    publish(swarm.hub, replace(FINAL, round=round), has_left=True)
     assert await ann.result == is_one_model
 
 
 async def test_a_member_whose_loop_has_ended_early_is_forgotten_by_a_peer_that_trains_on(tmp_path: Path) -> None:
-    hub = MemoryHub()
-    ann = Script(hub, tmp_path / "ann", RUN)
+    swarm = MemorySwarm(tmp_path, RUN)
+    ann = Script(swarm, "ann")
     await ann.reach(1)
-    publish(hub, replace(FINAL, round=RUN.rounds - 1), has_left=True, life_s=8.0)
+    publish(swarm.hub, replace(FINAL, round=RUN.rounds - 1), has_left=True, life_s=8.0)
     assert await ann.result
 
 
 async def test_a_rollback_voids_the_final_models_before_it_and_withholds_the_verdict(tmp_path: Path) -> None:
-    hub = MemoryHub()
-    ann = Script(hub, tmp_path / "ann", RUN)
+    swarm = MemorySwarm(tmp_path, RUN)
+    ann = Script(swarm, "ann")
     await ann.reach(1)
-    publish(hub, replace(FINAL, round=RUN.rounds), has_left=True)
+    publish(swarm.hub, replace(FINAL, round=RUN.rounds), has_left=True)
     await ann.reach(6)
     members = ann.swarm.node.members
     assert "ben" in members.quorum.voters
@@ -69,14 +70,17 @@ async def test_a_rollback_voids_the_final_models_before_it_and_withholds_the_ver
 async def test_a_peer_waits_for_a_partner_only_while_that_partner_completes_rounds(
     tmp_path: Path, round_s: int
 ) -> None:
-    hub = MemoryHub()
-    ann = Script(hub, tmp_path / "ann", RUN)
+    swarm = MemorySwarm(tmp_path, RUN)
+    ann = Script(swarm, "ann")
     await ann.reach(RUN.rounds - 4)
     began_s = runtime.monotonic()
     while not (ann.result.done() or (ann.swarm.node.components and ann.swarm.node.components.replica.status.is_final)):
-        publish(hub, StateSummary(min(RUN.rounds - 1, RUN.rounds - 5 + int((runtime.monotonic() - began_s) / round_s))))
+        publish(
+            swarm.hub,
+            StateSummary(min(RUN.rounds - 1, RUN.rounds - 5 + int((runtime.monotonic() - began_s) / round_s))),
+        )
         await asyncio.sleep(1)
-    assert hub.records[RUN.run_id, "ann"].summary.is_final  # Its vote is published at once.
+    assert swarm.hub.records[RUN.run_id, "ann"].summary.is_final  # Its vote is published at once.
     last_round_s = 4 * round_s if round_s < MIN_PATIENCE_S else 8
     assert MIN_PATIENCE_S <= runtime.monotonic() - began_s - last_round_s <= 3 * MIN_PATIENCE_S
     await ann.stop()

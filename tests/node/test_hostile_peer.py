@@ -41,7 +41,7 @@ async def eve() -> AsyncIterator[GrpcTransport]:
 
 
 async def dial_ann(eve: GrpcTransport, swarm: MemorySwarm) -> OutboundStream:
-    (address,) = swarm.networks[ANN.peer_id].addresses
+    (address,) = swarm.peers[ANN.peer_id].network.addresses
     return await eve.dial(address, DEADLINE_S)
 
 

@@ -87,8 +87,8 @@ async def test_completed_and_failed_exchanges_leak_no_resources(tmp_path: Path) 
     ann, ben = (Identity(name.ljust(32)) for name in (b"ann", b"ben"))
     for identity in (ann, ben):
         swarm.join(identity.peer_id, network=BreakingNetwork(swarm.hub, identity))
-    await swarm.until(lambda: all(swarm.events(name, "exchange") for name in swarm.daemons))
-    averager, addresses = swarm.node(ann.peer_id).averager, swarm.networks[ben.peer_id].addresses
+    await swarm.until(lambda: all(swarm.events(name, "exchange") for name in swarm.peers))
+    averager, addresses = swarm.node(ann.peer_id).averager, swarm.peers[ben.peer_id].network.addresses
     samples = []
     for number in range(EXCHANGES):
         await averager.offer(Member(swarm.run.run_id, ben.peer_id, addresses, 0, 0, 0.0))

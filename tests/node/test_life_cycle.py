@@ -22,6 +22,7 @@ from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.system import runtime
 from peer.system.tasks import run_until
 from tests.support.markdown import rows
+from tests.support.memory_swarm import MemorySwarm
 from tests.support.script import Script, take_step
 from tests.support.small_cnn import batch_loss, small_cnn
 
@@ -39,9 +40,9 @@ class Injected(Exception):
 class HeldNetwork(MemoryNetwork):
     """A network whose calls block for as long as `is_held` returns True."""
 
-    def __init__(self) -> None:
-        self.hub = MemoryHub()
-        super().__init__(self.hub, "ann")
+    def __init__(self, hub: MemoryHub, name: str) -> None:
+        super().__init__(hub, name)
+        self.hub = hub
         self.is_held: Callable[[str], bool] = lambda call: False
         self.is_blocking = False
 
@@ -73,8 +74,7 @@ class LoneScript(Script):
     network: HeldNetwork
 
     def __init__(self, folder: Path, allowed_steps: float = math.inf, **settings: Any) -> None:
-        network = HeldNetwork()
-        super().__init__(network.hub, folder / "ann", RUN, network=network, **{"organize": True, **settings})
+        super().__init__(MemorySwarm(folder, RUN, HeldNetwork), "ann", **{"organize": True, **settings})
         self.allowed_steps = allowed_steps
         self.may_step = lambda: self.steps < self.allowed_steps
         self.polls = True
@@ -289,8 +289,8 @@ async def test_a_peer_says_why_its_exchanges_fail_and_recovers(
         return fft(*arguments, **options)
 
     monkeypatch.setattr(torch.fft, "fft", fail_on_ann)
-    hub = MemoryHub()
-    ann, ben = (Script(hub, tmp_path / name, LONG_RUN) for name in ("ann", "ben"))
+    swarm = MemorySwarm(tmp_path, LONG_RUN)
+    ann, ben = (Script(swarm, name) for name in ("ann", "ben"))
     for script in (ann, ben):
         script.model = torch.nn.Linear(32, 64)
         script.loss_of = lambda model, step: (model(torch.randn(4, 32)) - 1).square().mean()
@@ -309,16 +309,16 @@ async def test_peers_that_see_but_cannot_reach_each_other_say_so(tmp_path: Path)
         def addresses(self) -> tuple[str, ...]:
             return ("nowhere:1",)
 
-    hub = MemoryHub()
-    scripts = [Script(hub, tmp_path / name, LONG_RUN, network=Unreachable(hub, name)) for name in ("ann", "ben")]
+    swarm = MemorySwarm(tmp_path, LONG_RUN, Unreachable)
+    scripts = [Script(swarm, name) for name in ("ann", "ben")]
     assert not any(await asyncio.gather(*(each.result for each in scripts)))
     assert all("nowhere" in each.alarms("no-exchanges")[0]["detail"] for each in scripts)
 
 
 @pytest.mark.parametrize("steps", [0, 5])
 async def test_a_peer_whose_loop_hangs_says_so(tmp_path: Path, steps: int) -> None:
-    hub = MemoryHub()
-    ann, ben = (Script(hub, tmp_path / name, LONG_RUN) for name in ("ann", "ben"))
+    swarm = MemorySwarm(tmp_path, LONG_RUN)
+    ann, ben = (Script(swarm, name) for name in ("ann", "ben"))
     ann.may_step = lambda: ann.steps < steps
     await ann.until(lambda: ann.alarms("no-exchanges"))
     assert "step()" in ann.alarms("no-exchanges")[0]["detail"]
@@ -327,8 +327,8 @@ async def test_a_peer_whose_loop_hangs_says_so(tmp_path: Path, steps: int) -> No
 
 
 async def test_a_healthy_swarm_raises_no_alarm(tmp_path: Path) -> None:
-    hub = MemoryHub()
-    scripts = [Script(hub, tmp_path / name, LONG_RUN) for name in ("ann", "ben", "cat")]
+    swarm = MemorySwarm(tmp_path, LONG_RUN)
+    scripts = [Script(swarm, name) for name in ("ann", "ben", "cat")]
     assert all(await asyncio.gather(*(each.result for each in scripts)))
     assert not [alarm for each in scripts for alarm in each.events("alarm")]
 

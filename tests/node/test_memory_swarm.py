@@ -125,11 +125,10 @@ async def test_a_joiner_continues_with_the_donors_weights_momentum_and_round(swa
 async def test_an_open_exchange_is_finished_or_abandoned_when_a_peer_leaves(swarm: MemorySwarm) -> None:
     await swarm.join_and_exchange("ann", "ben")
     averager = swarm.node("ann").averager
-    swarm.networks["ann"].connection = Connection(latency_s=0.2)
+    swarm.peers["ann"].network.connection = Connection(latency_s=0.2)
     await swarm.until(lambda: averager._open)
     exchanges = list(averager._open)
-    swarm.daemons["ann"].stop()
-    await swarm.lives["ann"]
+    await swarm.peers["ann"].stop()
     assert all(exchange.protocol is None or exchange.protocol.ended for exchange in exchanges)
     assert not averager._open
     await swarm.stop()
@@ -163,7 +162,7 @@ async def test_leaving_donor_aborts_a_download(swarm: MemorySwarm) -> None:
     swarm.run = replace(swarm.run, config=swarm.run.config | {"n_inner": 4096})  # A block has several fragments.
     swarm.join("ann")
     await swarm.train(1, "ann")
-    swarm.networks["ann"].connection = Connection(up_bits_per_s=1e6)
+    swarm.peers["ann"].network.connection = Connection(up_bits_per_s=1e6)
     stream = await (await start_client(swarm.hub, "eve")).dial("ann:1", 5)
     await stream.send(Message(state_request=StateRequest(protocol=PROTOCOL, run_id=swarm.run.run_id)), 5)
     await stream.send(Message(block_request=BlockRequest(index=0)), 5)
@@ -171,7 +170,7 @@ async def test_leaving_donor_aborts_a_download(swarm: MemorySwarm) -> None:
     while (message := await stream.receive(60)) is not None and not message.HasField("abort"):
         received.append(message.WhichOneof("body"))
         if message.HasField("fragment"):
-            swarm.daemons["ann"].stop()
+            swarm.daemon("ann").stop()
     assert received[:3] == ["state_header", "block_header", "fragment"]
     assert message is not None and message.abort.reason == "stopping"
     await swarm.stop()
@@ -243,7 +242,7 @@ async def test_pause_abandons_the_current_step(swarm: MemorySwarm) -> None:
             runtime.sleep(10.0)  # The pause is noticed within seconds.
 
     def prepare(state: State) -> None:
-        trainer = swarm.daemons["ann"].trainer
+        trainer = swarm.daemon("ann").trainer
         assert trainer
         trainer.gradients.micro_batch = 1
         next(iter(state.weights.values())).register_hook(pause_during_backward)  # type: ignore[no-untyped-call]
@@ -282,7 +281,7 @@ async def test_an_offer_to_a_paused_peer_is_refused_with_that_reason(swarm: Memo
 async def test_peer_leaves_when_its_quota_is_exhausted_and_its_traffic_count_persists(swarm: MemorySwarm) -> None:
     swarm.join("ann", quota=1_000_000)
     await swarm.train(1, "ann")
-    swarm.networks["ann"].transferred_bytes += 1_000_000
+    swarm.peers["ann"].network.transferred_bytes += 1_000_000
     await swarm.until(lambda: swarm.events("ann", "pause"))
     assert swarm.events("ann", "pause")[0]["reason"] == "quota"
     await swarm.stop()

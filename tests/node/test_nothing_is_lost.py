@@ -148,12 +148,12 @@ async def test_peer_recovers_from_a_nan_weight(swarm: MemorySwarm, source: str) 
 async def test_repeatedly_diverging_peer_exits_with_an_error_and_an_intact_checkpoint(swarm: MemorySwarm) -> None:
     swarm.join("ann")
     await swarm.train(3, "ann")
-    trainer = swarm.daemons["ann"].trainer
+    trainer = swarm.daemon("ann").trainer
     assert trainer
     layer = trainer.model.get_submodule("transformer.ln_f")
     await swarm.between_steps("ann", lambda _: layer.register_forward_hook(lambda *call: call[2] * math.nan))
     with pytest.raises(ConfigError, match="diverged again"):
-        await swarm.lives.pop("ann")
+        await swarm.peers.pop("ann").result
     assert swarm.events("ann", "stop")[0]["reason"] == "error"
     assert all_finite(saved_state(swarm, "ann").weights)
 

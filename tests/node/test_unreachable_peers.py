@@ -41,7 +41,7 @@ async def test_dead_peer_is_reported_once(tmp_path: Path) -> None:
         )
     )
     swarm.hub.kill("ben")
-    swarm.daemons["ben"].stop()
+    swarm.daemon("ben").stop()
 
     def failures() -> int:
         return sum(event["reason"] == "unreachable" for event in swarm.events("ann", "skip"))
@@ -92,7 +92,7 @@ async def test_undialable_peers_exchange_with_dialable_ones_and_report_it(tmp_pa
     for name in ("open", "ann", "ben"):
         swarm.join(name)
     await swarm.until(lambda: all(len(swarm.events(name, "exchange")) >= 2 for name in ("ann", "ben")))
-    await swarm.until(lambda: all(swarm.events(name, "reachability") for name in swarm.daemons))
+    await swarm.until(lambda: all(swarm.events(name, "reachability") for name in swarm.peers))
     await swarm.stop()
     assert [event["route"] for event in swarm.events("open", "reachability")] == ["direct"]
     for name in ("ann", "ben"):
@@ -137,7 +137,7 @@ class DividedSwarm(MemorySwarm):
         def copied(state: State) -> Tensors:
             return {name: weight.detach().clone() for name, weight in state.weights.items()}
 
-        weights = [await self.between_steps(name, copied) for name in self.daemons]
+        weights = [await self.between_steps(name, copied) for name in self.peers]
         found = await asyncio.to_thread(measure_losses, self.run, self.heldout, weights)
         return found, max(loss for loss in found.peers if loss is not None)
 
@@ -195,7 +195,7 @@ async def test_the_others_continue_when_one_vanishes(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
     await swarm.join_and_exchange("ann", "ben", "cat")
     swarm.hub.kill("cat")
-    swarm.daemons["cat"].stop()
+    swarm.daemon("cat").stop()
     before = len(swarm.events("ann", "exchange"))
     await swarm.until(lambda: len(swarm.events("ann", "exchange")) >= before + 3)
     # an exchange with the dead peer may just have ended

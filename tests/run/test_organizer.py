@@ -115,9 +115,9 @@ async def test_a_finished_run_is_extended_retuned_and_finished_early_and_an_offl
         await swarm.train(3, name)
 
     sign_and_save(store, replace(store.current, version=4, lr=1e-4), key)
-    await swarm.until(lambda: all(swarm.events(name, "round")[-1]["lr"] == 1e-4 for name in swarm.daemons))
+    await swarm.until(lambda: all(swarm.events(name, "round")[-1]["lr"] == 1e-4 for name in swarm.peers))
 
-    present = max(swarm.node(name).replica.clock.round for name in swarm.daemons)
+    present = max(swarm.node(name).replica.clock.round for name in swarm.peers)
     swarm.members("ann").amendments.sign(with_finish(replace(store.current, version=5), run, present, 8), key)
     for name, stop in (await swarm.end()).items():
         assert stop.reason == "finished" and stop.round >= present + 8

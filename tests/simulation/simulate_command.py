@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import os
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 from click.testing import CliRunner, Result
 
 from peer.cli.main import group
-from tests.support import fork_server
-from tests.support.fork_server import PEER, Process
-
-DEADLINE_S = 900.0
+from tests.support.fork_server import Process
+from tests.support.process_swarm import Processes
 
 WORDS = ("the", "whale", "sea", "ship", "a", "of", "and", "captain", "white", "boat", "rope", "night")
 TEXT = " ".join(WORDS[number * number % 101 % len(WORDS)] for number in range(2000))
@@ -30,19 +26,11 @@ def simulate(folder: Path, *arguments: str) -> Result:
         os.chdir(before)
 
 
-def start(folder: Path, *arguments: str) -> Process:
-    """Start the command as a subprocess, with stdout and stderr redirected to files."""
-    with (folder / "out.txt").open("wb") as out, (folder / "err.txt").open("wb") as err:
-        return fork_server.start([PEER, "simulate", *arguments], out, err, cwd=folder)
-
-
-def until(condition: Callable[[], bool], process: Process | None = None) -> None:
-    """Wait for a condition; fail if the process exits first."""
-    end = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert process is None or process.poll() is None, "the process ended before"
-        assert time.monotonic() < end
-        time.sleep(0.05)
+def start(processes: Processes, *arguments: str) -> Process:
+    """Start the command under the name "simulate", with its standard output in out.txt."""
+    processes.cwd = processes.folder
+    with (processes.folder / "out.txt").open("wb") as out:
+        return processes.start("simulate", "simulate", *arguments, stdout=out)
 
 
 def files(folder: Path) -> dict[Path, tuple[bytes, int]]:

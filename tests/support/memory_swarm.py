@@ -1,7 +1,12 @@
-"""A swarm of real daemons in one process, on the in-memory network, with a model of a few thousand parameters.
+"""Whole peers in one process, on the in-memory network. This is how tests build virtual peers:
 
-In a test that is marked `virtual`, each daemon is a `VirtualProcess` whose steps take `STEP_S` seconds. Sockets and
-GPUs need the real clock, on which a step takes milliseconds.
+    swarm = MemorySwarm(tmp_path, run)
+    swarm.join("ann")  # the daemon of `peer join`, as a `DaemonPeer`
+    Script(swarm, "ben")  # a training script that uses the library
+    await swarm.until(lambda: swarm.events("ben", "exchange"))
+
+In a test that is marked `virtual`, each peer is a `VirtualProcess`. Sockets and GPUs need the real clock, on which only
+daemons run, and on which a step takes milliseconds. For real processes, see `tests.support.process_swarm`.
 """
 
 from __future__ import annotations
@@ -11,7 +16,6 @@ import os
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -27,8 +31,9 @@ from peer.net.memory_network import Connection, MemoryHub, MemoryNetwork
 from peer.node.components import Components
 from peer.replica.checkpoints import checkpoint
 from peer.replica.state import State
-from peer.run.definition import ExchangeConfig
+from peer.run.definition import ExchangeConfig, Run
 from peer.simulation.virtual_runtime import VirtualProcess
+from peer.swarm import Swarm
 from peer.system import runtime
 from peer.system.home import Home
 from tests.support.messages import collect_messages
@@ -39,7 +44,7 @@ daemon_module.lower_priority = lambda: None  # type: ignore[attr-defined]
 T = TypeVar("T")
 DEVICE = os.environ.get("PEER_TEST_DEVICE", "cpu")
 DEADLINE_S = 180.0
-VIRTUAL_DEADLINE_S = 1200.0
+VIRTUAL_DEADLINE_S = 3600.0
 STEP_S = 2.0
 CONNECTION = Connection(100e6, 100e6, latency_s=0.005)
 CORPUS = Path(__file__).with_name("chapter.txt")
@@ -61,46 +66,27 @@ def real_time_run(**changes: Any) -> Manifest:
 
 
 class MemorySwarm:
-    """Daemons on one hub, each with its own folder.
+    """Peers on one hub, with homes in FOLDER/NAME.
 
     Attributes:
-        lives: The task of each daemon.
-        processes: The process of each daemon, on the virtual clock.
+        peers: The peer that was last started under each name.
         step_s: The virtual duration of each daemon's steps.
+        messages: The log messages of all peers.
     """
 
-    def __init__(self, folder: Path, run: Manifest, network: type[MemoryNetwork] = MemoryNetwork) -> None:
-        self.folder, self.run, self.hub, self._network = folder, run, MemoryHub(), network
-        self.daemons: dict[str, Daemon] = {}
-        self.networks: dict[str, MemoryNetwork] = {}
-        self.lives: dict[str, asyncio.Task[Stop]] = {}
-        self.processes: dict[str, VirtualProcess] = {}
+    def __init__(self, folder: Path, run: Run, network: type[MemoryNetwork] = MemoryNetwork) -> None:
+        self.folder = folder
+        self.run: Any = run
+        self.hub = MemoryHub()
+        self.network_class = network
+        self.peers: dict[str, VirtualPeer] = {}
+        self.records: dict[str, list[EventRecord]] = defaultdict(list)
         self.step_s: dict[str, float] = defaultdict(lambda: STEP_S)
         self.messages = collect_messages()
-        self._records: dict[str, list[EventRecord]] = defaultdict(list)
 
-    def join(
-        self,
-        name: str,
-        run: Manifest | None = None,
-        network: MemoryNetwork | None = None,
-        home: Home | None = None,
-        **settings: Any,
-    ) -> asyncio.Task[Stop]:
-        """Start a daemon in a task that returns its outcome."""
-        home = home or Home(self.folder / name)
-        home.create()
-        config = Config(home=home.path, **{"device": DEVICE, **settings})
-        network = network or self._network(self.hub, name, CONNECTION if _is_virtual() else None)
-        daemon = Daemon(config, run or self.run, home, network=network, on_event=partial(self._record, name))
-        self.daemons[name] = daemon
-        self.networks[name] = network
-        if _is_virtual():
-            self.processes[name] = VirtualProcess(f"{name} {len(self._records[name])}")  # differs after a restart
-            self.lives[name] = self.processes[name].start_task(daemon.run())
-        else:
-            self.lives[name] = asyncio.create_task(daemon.run())
-        return self.lives[name]
+    def join(self, name: str, run: Manifest | None = None, **settings: Any) -> asyncio.Future[Stop]:
+        """Start a daemon, and return its outcome. `settings` are passed to `DaemonPeer`."""
+        return DaemonPeer(self, name, run, **settings).result
 
     async def join_and_exchange(self, *names: str) -> None:
         """Start daemons, and wait until each has completed an exchange."""
@@ -108,32 +94,38 @@ class MemorySwarm:
             self.join(name)
         await self.until(lambda: all(self.events(name, "exchange") for name in names))
 
+    def daemon(self, name: str) -> Daemon:
+        """Return the daemon of a peer that has joined."""
+        found = self.peers[name]
+        assert isinstance(found, DaemonPeer)
+        return found.daemon
+
     def node(self, name: str) -> Components:
-        """Return the internals of a started daemon."""
-        components = self.daemons[name].swarm.node.components
+        """Return the internals of a peer that has started training."""
+        components = self.peers[name].swarm.node.components
         assert components is not None, f"{name} has not loaded its model yet"
         return components
 
     def members(self, name: str) -> MemberList:
-        """Return the member list of a started daemon."""
-        return self.daemons[name].swarm.node.members
+        """Return the member list of a peer."""
+        return self.peers[name].swarm.node.members
 
     async def between_steps(self, name: str, job: Callable[[State], T]) -> T:
-        """Run a job on a daemon's training thread."""
+        """Run a job on a peer's training thread."""
         replica = self.node(name).replica
         return await asyncio.wait_for(replica.queue.run(lambda _: job(replica.state)), _deadline_s())
 
     def events(self, name: str, kind: str | None = None) -> list[EventRecord]:
-        """Return a peer's logged events, optionally filtered by kind."""
-        return [event for event in self._records[name] if kind in (None, event["event"])]
+        """Return the events of all peers that have had a name, optionally only those of one kind."""
+        return [event for event in self.records[name] if kind in (None, event["event"])]
 
     async def until(self, condition: Callable[[], object]) -> None:
-        """Wait for a condition, re-raising the error of any daemon that fails."""
+        """Wait for a condition, re-raising the error of any peer that fails."""
         async with asyncio.timeout(_deadline_s()):
             while not condition():
-                for life in self.lives.values():
-                    if life.done() and not life.cancelled() and life.exception():
-                        await life
+                for result in [each.result for each in self.peers.values()]:
+                    if result.done() and not result.cancelled() and result.exception():
+                        await result
                 await asyncio.sleep(0.25 if _is_virtual() else 0.02)
 
     async def train(self, rounds: int, *names: str) -> None:
@@ -141,26 +133,131 @@ class MemorySwarm:
         before = {name: len(self.events(name, "round")) for name in names}
         await self.until(lambda: all(len(self.events(name, "round")) >= before[name] + rounds for name in names))
 
-    async def stop(self) -> dict[str, Stop]:
-        """Stop all daemons and wait for them to exit."""
-        for daemon in self.daemons.values():
-            daemon.stop()
+    async def stop(self) -> dict[str, Any]:
+        """Stop all peers, and return their results."""
+        for each in self.peers.values():
+            each.request_stop()
         return await self.end()
 
-    async def end(self) -> dict[str, Stop]:
-        """Wait for all daemons to exit, and return their outcomes."""
+    async def end(self) -> dict[str, Any]:
+        """Wait for all peers to exit, and return their results."""
         async with asyncio.timeout(_deadline_s()):
-            return {name: await life for name, life in self.lives.items() if not life.cancelled()}
+            return {name: await each.result for name, each in self.peers.items() if not each.result.cancelled()}
 
-    def _record(self, name: str, event: EventRecord) -> None:
-        self._records[name].append(event)
+
+class VirtualPeer:
+    """A peer of a `MemorySwarm`, from its start to its exit. A subclass starts its program and sets `result`.
+
+    Args:
+        swarm: The swarm, in which this peer replaces an earlier one of the same name.
+        name: The peer id, and the name of the home folder.
+        network: A network on the swarm's hub.
+        home: Another home than the default one.
+
+    Attributes:
+        records: The events since this peer was started.
+        process: The peer's process, on the virtual clock.
+    """
+
+    swarm: Swarm
+    result: asyncio.Future[Any]
+
+    def __init__(self, swarm: MemorySwarm, name: str, network: MemoryNetwork, home: Home | None = None) -> None:
+        self.name = name
+        self.network = network
+        self.home = home or Home(swarm.folder / name)
+        self.home.create()
+        self.records: list[EventRecord] = []
+        self._world = swarm
+        swarm.peers[name] = self
+        if _is_virtual():
+            self.process = VirtualProcess(f"{name} {len(swarm.records[name])}")  # The seed differs after a restart.
+
+    def events(self, kind: str) -> list[EventRecord]:
+        """Return this peer's events of one kind."""
+        return [each for each in self.records if each["event"] == kind]
+
+    def alarms(self, what: str) -> list[EventRecord]:
+        """Return the events in which an alarm was raised or cleared."""
+        return [each for each in self.events("alarm") if each["what"] == what]
+
+    @property
+    def round(self) -> int:
+        """The last round that this peer has completed."""
+        return int(max((each["round"] for each in self.events("round")), default=0))
+
+    @property
+    def phase(self) -> str:
+        """The phase of the node, or "" before the swarm has been opened."""
+        return self.swarm.node.phase.value if self.records else ""
+
+    @property
+    def verdict(self) -> str:
+        """The verdict of a peer that has exited."""
+        return str(self.events("stop")[-1]["verdict"])
+
+    async def until(self, condition: Callable[[], object]) -> None:
+        """Wait for a condition, which must hold before this peer exits."""
+        async with asyncio.timeout(_deadline_s()):
+            while not condition():
+                assert not self.result.done(), self.result.result()
+                await asyncio.sleep(0.25 if _is_virtual() else 0.02)
+
+    async def reach(self, round: int) -> None:
+        """Wait until this peer has completed a round."""
+        await self.until(lambda: self.round >= round)
+
+    def request_stop(self) -> None:
+        """Ask this peer to leave, as Ctrl-C does."""
+        self.swarm.stop()
+
+    async def stop(self) -> Any:
+        """Stop this peer, and return its result."""
+        self.request_stop()
+        return await self.result
+
+    async def crash(self) -> None:
+        """Vanish from the network without a tombstone."""
+        self._world.hub.kill(self.name)
+        await self.stop()
+
+    def _record(self, event: EventRecord) -> None:
+        self.records.append(event)
+        self._world.records[self.name].append(event)
+
+
+class DaemonPeer(VirtualPeer):
+    """The daemon of `peer join`, whose result is its `Stop` event. `settings` are the fields of `Config`."""
+
+    def __init__(
+        self,
+        swarm: MemorySwarm,
+        name: str,
+        run: Manifest | None = None,
+        network: MemoryNetwork | None = None,
+        home: Home | None = None,
+        **settings: Any,
+    ) -> None:
+        network = network or swarm.network_class(swarm.hub, name, CONNECTION if _is_virtual() else None)
+        super().__init__(swarm, name, network, home)
+        config = Config(home=self.home.path, **{"device": DEVICE, **settings})
+        self.daemon = Daemon(config, run or swarm.run, self.home, network=network, on_event=self._record)
+        self.swarm = self.daemon.swarm
+        start_task = self.process.start_task if _is_virtual() else asyncio.create_task
+        self.result = start_task(self.daemon.run())
+
+    def request_stop(self) -> None:
+        self.daemon.stop()
+
+    def _record(self, event: EventRecord) -> None:
+        super()._record(event)
         if event["event"] == "start" and _is_virtual():
-            trainer: Any = self.daemons[name].trainer
-            trainer.model.get_input_embeddings().register_forward_pre_hook(lambda *_: self._pass_time(name))
+            trainer: Any = self.daemon.trainer
+            trainer.model.get_input_embeddings().register_forward_pre_hook(lambda *_: self._pass_time())
 
-    def _pass_time(self, name: str) -> None:
+    def _pass_time(self) -> None:
         if torch.is_grad_enabled():  # Validation takes no time, so it follows every round.
-            runtime.sleep(self.step_s[name])
+            runtime.sleep(self._world.step_s[self.name])
 
 
 def _is_virtual() -> bool:

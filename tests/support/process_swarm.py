@@ -1,4 +1,11 @@
-"""Runs `peer` commands and swarms of daemons as subprocesses, and inspects their homes and logs."""
+"""Real `peer` processes. This is how tests start real peers:
+
+    run_peer("status", "--home", home)  # a command that ends by itself
+    processes.start("ann", "join", ...)  # any command, in the background (the `processes` fixture)
+    swarm.join("ann")  # a daemon of a tiny run that has a bootstrap node (the `swarm` fixture)
+
+For peers on the virtual clock, see `tests.support.memory_swarm`.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +17,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from typing import IO
 
 import psutil
 
@@ -43,22 +51,31 @@ def run_peer(*arguments: str | Path, status: int = 0) -> subprocess.CompletedPro
 class Processes:
     """Named `peer` commands that run in the background and write their output to FOLDER/NAME.log.
 
-    `command` is the program to run in place of `peer`, and `step_s` delays its training steps. The processes are killed
-    if this process dies.
+    `command` is the program to run in place of `peer`, `cwd` and `environment` replace those of this process, and
+    `step_s` delays the training steps. The processes are killed if this process dies.
     """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.command: list[str | Path] = [PEER]
+        self.cwd: Path | None = None
+        self.environment: dict[str, str] | None = None
         self.step_s = 0.0
         self.processes: dict[str, Process] = {}
         self._reaper = Reaper()
 
-    def start(self, name: str, *arguments: str | Path) -> Process:
-        """Run `peer ARGUMENTS` in its own process group."""
+    def start(self, name: str, *arguments: str | Path, stdout: IO[bytes] | None = None) -> Process:
+        """Run `peer ARGUMENTS` in its own process group, optionally with a separate file for its standard output."""
         with self._log(name).open("ab") as log:
-            command = [*self.command, *arguments]
-            self.processes[name] = fork_server.start(command, log, log, network=self.network(name), step_s=self.step_s)
+            self.processes[name] = fork_server.start(
+                [*self.command, *arguments],
+                stdout or log,
+                log,
+                cwd=self.cwd,
+                env=self.environment,
+                network=self.network(name),
+                step_s=self.step_s,
+            )
         self._watch_running()
         return self.processes[name]
 

@@ -2,34 +2,30 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 import peer
-from peer.events import EventRecord
-from peer.net.memory_network import MemoryHub, MemoryNetwork
-from peer.simulation.virtual_runtime import VirtualProcess
+from peer.net.memory_network import MemoryNetwork
 from peer.system import runtime
-from peer.system.home import Home
+from tests.support.memory_swarm import MemorySwarm, VirtualPeer
 from tests.support.small_cnn import batch_loss, small_cnn
 
 STEP_S = 1.0
-DEADLINE_S = 3600.0
 
 
-class Script:
+class Script(VirtualPeer):
     """Trains `model` until the peer has finished. Attributes that are set before the next await take effect.
 
     Args:
-        hub: The network.
-        home: The home folder, whose name is the peer id.
-        run: The run.
+        swarm: See `VirtualPeer`.
+        name: See `VirtualPeer`.
+        run: Another run than the swarm's.
+        network: See `VirtualPeer`.
         **settings: Passed to `peer.Swarm`.
 
     Attributes:
@@ -41,14 +37,17 @@ class Script:
         result: The result of `Optimizer.finish`.
     """
 
-    def __init__(self, hub: MemoryHub, home: Path, run: peer.Run, **settings: Any) -> None:
-        self.name = home.name
-        self.home = Home(home)
-        self.home.create()
-        self.network = settings.pop("network", None) or MemoryNetwork(hub, self.name)
-        self.records: list[EventRecord] = []
+    def __init__(
+        self,
+        swarm: MemorySwarm,
+        name: str,
+        run: peer.Run | None = None,
+        network: MemoryNetwork | None = None,
+        **settings: Any,
+    ) -> None:
+        super().__init__(swarm, name, network or swarm.network_class(swarm.hub, name))
         settings = {"organize": False, **settings}
-        self.swarm = peer.Swarm(run, self.home, network=self.network, on_event=self.records.append, **settings)
+        self.swarm = peer.Swarm(run or swarm.run, self.home, network=self.network, on_event=self._record, **settings)
         self.model: nn.Module = small_cnn()
         self.loss_of: Callable[[nn.Module, int], Tensor] = batch_loss
         self.lr = 0.01
@@ -59,66 +58,31 @@ class Script:
         self.polls = False
         self.options: dict[str, Any] = {}
         self.steps = 0
-        self.process = VirtualProcess(self.name)
         self.result = self.process.start_thread(self._run)
-        self._hub = hub
-
-    def _run(self) -> bool:
-        with self.swarm:
-            while not (self.may_load() or self.swarm.node.has_left):
-                runtime.sleep(STEP_S)
-            inner = torch.optim.AdamW(self.model.parameters(), lr=self.lr)
-            opt = peer.Optimizer(self.swarm, self.model, inner, **self.options)
-            while self.steps < self.max_steps and not opt.finished:
-                runtime.sleep(STEP_S)
-                if self.may_step():
-                    take_step(self.model, opt, self.loss_of(self.model, self.seed + self.steps))
-                    self.steps += 1
-                elif self.polls:
-                    opt.poll()
-            return opt.finish()
-
-    def events(self, kind: str) -> list[EventRecord]:
-        return [each for each in self.records if each["event"] == kind]
-
-    def alarms(self, what: str) -> list[EventRecord]:
-        return [each for each in self.events("alarm") if each["what"] == what]
-
-    @property
-    def round(self) -> int:
-        return int(max((each["round"] for each in self.events("round")), default=0))
-
-    @property
-    def phase(self) -> str:
-        """The phase of the node, or "" before the swarm has been opened."""
-        return self.swarm.node.phase.value if self.records else ""
-
-    @property
-    def verdict(self) -> str:
-        return str(self.events("stop")[-1]["verdict"])
 
     @property
     def weights(self) -> Tensor:
+        """The model's parameters as one vector."""
         return flatten(self.model)
 
-    async def until(self, condition: Callable[[], object]) -> None:
-        """Wait for a condition, which must hold before the script ends."""
-        async with asyncio.timeout(DEADLINE_S):
-            while not condition():
-                assert not self.result.done(), self.result.result()
-                await asyncio.sleep(STEP_S / 4)
+    def main(self) -> bool:
+        """Run the body of the script. A subclass may replace it."""
+        while not (self.may_load() or self.swarm.node.has_left):
+            runtime.sleep(STEP_S)
+        inner = torch.optim.AdamW(self.model.parameters(), lr=self.lr)
+        opt = peer.Optimizer(self.swarm, self.model, inner, **self.options)
+        while self.steps < self.max_steps and not opt.finished:
+            runtime.sleep(STEP_S)
+            if self.may_step():
+                take_step(self.model, opt, self.loss_of(self.model, self.seed + self.steps))
+                self.steps += 1
+            elif self.polls:
+                opt.poll()
+        return opt.finish()
 
-    async def reach(self, round: int) -> None:
-        await self.until(lambda: self.round >= round)
-
-    async def stop(self) -> bool:
-        self.swarm.stop()
-        return await self.result
-
-    async def crash(self) -> None:
-        """Vanish from the network without a tombstone."""
-        self._hub.kill(self.name)
-        await self.stop()
+    def _run(self) -> bool:
+        with self.swarm:
+            return self.main()
 
 
 def take_step(model: nn.Module, opt: torch.optim.Optimizer, loss: Tensor) -> None:

@@ -62,7 +62,7 @@ def divergence(*states: State) -> float:
 
 def stop_learning(swarm: MemorySwarm) -> None:
     """Set the learning rate to almost 0, so that only exchanges change the divergence."""
-    for name in swarm.daemons:
+    for name in swarm.peers:
         for group in swarm.node(name).replica.optimizer.param_groups:
             group["lr"] = 1e-9
 
@@ -83,7 +83,7 @@ async def test_two_peers_train_converge_resume_and_export(kind: str, inner: str,
     start = swarm.events("ann", "start")[-1]
     assert (start["how"], start["round"], before.round) == ("resumed", 2, 2)
     stop_learning(swarm)
-    live = [swarm.node(name).replica.state for name in swarm.daemons]
+    live = [swarm.node(name).replica.state for name in swarm.peers]
     await swarm.until(lambda: divergence(*live) < 0.01)
     await swarm.stop()
     after = saved_state(swarm, "ann")

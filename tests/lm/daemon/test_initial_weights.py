@@ -126,8 +126,7 @@ async def test_frozen_values_that_a_donor_changed_are_refused(tmp_path: Path) ->
     with pytest.raises(ConfigError, match="known peers: 1"):
         await swarm.join("ben")
     assert swarm.events("ben", "skip")[0]["detail"].startswith("init-hash: ")
-    swarm.daemons["ann"].stop()
-    await swarm.lives["ann"]
+    await swarm.peers["ann"].stop()
 
 
 @pytest.mark.realtime

@@ -192,6 +192,6 @@ async def test_every_peer_including_a_late_joiner_counts_all_tokens(tmp_path: Pa
     swarm.join("cat")
     await swarm.train(6, "cat")
     await swarm.stop()
-    states = [swarm.node(name).replica.state for name in swarm.daemons]
+    states = [swarm.node(name).replica.state for name in swarm.peers]
     total = sum(state.step for state in states) * swarm.run.tokens_per_step
     assert [state.tokens for state in states] == pytest.approx([total] * 3, rel=0.4)

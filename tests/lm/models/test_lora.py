@@ -247,8 +247,7 @@ async def test_training_waits_for_all_peers_unless_overridden(planned: int, over
     await swarm.until(lambda: any(each["what"] == "waiting" for each in swarm.events("ann", "alarm")))
     swarm.join("cy", peers=override)
     await swarm.train(1, "ann", "ben", "cy")
-    swarm.daemons["cy"].stop()
-    await swarm.lives["cy"]
+    await swarm.peers["cy"].stop()
     await swarm.train(2, "ann")
     await swarm.stop()
 
