@@ -136,7 +136,9 @@ class Bar:
     """
 
     def __init__(self, console: Console, total: int) -> None:
-        self._console, self._total, self._printed = console, total, 0
+        self._console = console
+        self._total = total
+        self._printed = 0
         columns = (TextColumn("{task.description}"), BarColumn(), TimeRemainingColumn())
         self._progress = Progress(*columns, console=console, disable=not console.is_terminal)
         self._task = self._progress.add_task("starting", total=total)

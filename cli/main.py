@@ -162,5 +162,6 @@ class MessageHandler(logging.Handler):
 def print_messages(write: Callable[[str], None]) -> None:
     """Route messages from the "peer" logger to `write`, replacing any previously registered callback."""
     logger = logging.getLogger("peer")
-    logger.handlers, logger.propagate = [MessageHandler(write)], False
+    logger.handlers = [MessageHandler(write)]
+    logger.propagate = False
     logger.setLevel(logging.INFO)

@@ -107,7 +107,8 @@ class Swarm:
         if isinstance(link := self._run, JoinLink):
             self._config = replace(self._config, link=link, bootstrap=(*self._config.bootstrap, *link.bootstraps))
         self._home = home if isinstance(home, Home) else Home(os.path.abspath(Home(os.fspath(home)).path))
-        self._on_event, self._network = on_event or _log_event, network
+        self._on_event = on_event or _log_event
+        self._network = network
         self._node: Node | None = None
         self._resources = ExitStack()
         self._organize = organize

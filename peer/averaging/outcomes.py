@@ -61,7 +61,8 @@ class ExchangeStats:
         self.counts = Counts()
         self.scores = PeerScores()
         self.trust = PartnerTrust()
-        self._log, self.now = events.write if events else lambda _: None, now
+        self._log = events.write if events else lambda _: None
+        self.now = now
         self.divergence = DivergenceMonitor()
         self._refusals: deque[Refusal] = deque(maxlen=RECENT_REFUSALS)  # since the last completed exchange
         self._no_partner = ""

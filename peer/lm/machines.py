@@ -62,7 +62,9 @@ def parse_group(text: str) -> MachineGroup:
             f"'{text}' does not describe machines; write [COUNTx]GPU@UPLOAD with a COUNT from 1 to 999999, "
             "such as 4xrtx3090@20Mbit"
         )
-    count, gpu, upload = int(match[1] or 1), match[2], parse_rate(match[3])
+    count = int(match[1] or 1)
+    gpu = match[2]
+    upload = parse_rate(match[3])
     if tflops := GPU_TFLOPS.get(gpu.lower()):
         return MachineGroup(count, upload, tflops)
     if gpu[-1].isalpha():  # Without a suffix, a number such as 4090 more likely names a GPU than a speed.

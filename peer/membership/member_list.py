@@ -131,8 +131,11 @@ class MemberList:
         is_client: bool = False,
     ) -> None:
         self.amendments = amendments or AmendmentStore(run)
-        self.network, self._run, self._file = network, run, file
-        self.run_id, self.peer_id = run.run_id, network.peer_id
+        self.network = network
+        self._run = run
+        self._file = file
+        self.run_id = run.run_id
+        self.peer_id = network.peer_id
         self.ticket = run.ticket(network.peer_id)
         self._own = Member(run.run_id, network.peer_id, (), 0, 0, 0.0, ticket=self.ticket)
         saved = read(file) if file else None

@@ -46,7 +46,8 @@ class PeerSample:
     """
 
     def __init__(self, own_id: str, random: Random) -> None:
-        self._own_id, self._random = own_id, random
+        self._own_id = own_id
+        self._random = random
         self._known: dict[str, tuple[Member, str]] = {}
 
     def add(self, records: Iterable[Member], now_s: float, partner: str = "") -> None:

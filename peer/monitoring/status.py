@@ -267,7 +267,8 @@ def update(status: Status, record: EventRecord) -> Status:
         case "skip":
             _add_skip(status, record)
         case "reachability":
-            status.reachability, status.addresses = record["detail"], record["addresses"]
+            status.reachability = record["detail"]
+            status.addresses = record["addresses"]
             status.alarms.pop("reachability", None)
             if record["route"] == "none":
                 status.alarms["reachability"] = record["detail"]
@@ -276,7 +277,8 @@ def update(status: Status, record: EventRecord) -> Status:
         case "alarm":
             status.alarms.pop(record["what"], None)
         case "checkpoint":
-            status.checkpoint_round, status.checkpoint_time = record["round"], record["time"]
+            status.checkpoint_round = record["round"]
+            status.checkpoint_time = record["time"]
         case "state-sync":
             status.state_syncs += 1
         case "pause":
@@ -469,7 +471,8 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
     else:
         status.pid = None
     if address:
-        status.is_bootstrap, status.bootstraps = True, [address]
+        status.is_bootstrap = True
+        status.bootstraps = [address]
     status.has_checkpoint = any(home.checkpoints.glob("[!.]*/*"))
     status.has_download = home.download.exists()
     month_bytes = MonthlyTraffic(home.traffic).used_bytes(runtime.local_time().date())

@@ -275,7 +275,8 @@ class Dht:
             ConfigError: If the port is in use or the key is corrupted.
             Unreachable: If p2pd does not start.
         """
-        self.port, self._listen = port, listen
+        self.port = port
+        self._listen = listen
         identity = Identity.load(self._home)
         self._key = identity.dht_key()
         self._credentials = Credentials(
@@ -395,7 +396,8 @@ class Dht:
                 )
         except TimeoutError:
             raise Unreachable(f"p2pd did not start on this machine within {STARTUP_TIMEOUT_S:g} s; try again") from None
-        self.port, self.multiaddrs = node.port, node.multiaddrs
+        self.port = node.port
+        self.multiaddrs = node.multiaddrs
         self._bootstraps = [address for address in self._bootstraps if address.key != node.key]
         node.set_server(self.is_server)
         self._node = node

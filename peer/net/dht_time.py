@@ -55,7 +55,8 @@ class DhtClock:
         monotonic: Callable[[], float] = time.monotonic,
         chance: Callable[[], float] | None = None,
     ) -> None:
-        self._monotonic, self._chance = monotonic, chance or random.Random().random
+        self._monotonic = monotonic
+        self._chance = chance or random.Random().random
         self._offset_s = wall() - monotonic()
         self._neighbor_offsets_s: dict[str, float] = {}
         self._fresh: set[str] = set()
@@ -73,7 +74,8 @@ class DhtClock:
         `REFRESH_S` seconds and whenever the clock is adjusted, beginning with the sources.
         """
         if self._monotonic() > self._refresh_s:
-            self._fresh, self._refresh_s = set(), self._monotonic() + REFRESH_S
+            self._fresh = set()
+            self._refresh_s = self._monotonic() + REFRESH_S
         self._fresh &= set(neighbors)
         self._asked &= set(neighbors)
         sources = self._neighbor_offsets_s = {

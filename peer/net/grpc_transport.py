@@ -346,7 +346,8 @@ class GrpcTransport:
     """A gRPC server for incoming streams and a client for outgoing streams, both subject to the same rate limits."""
 
     def __init__(self, identity: Identity, limits: RateLimits | None = None) -> None:
-        self.host, self.port = LOOPBACK, 0
+        self.host = LOOPBACK
+        self.port = 0
         self._public_key = identity.public_key
         self._certificate = issue_certificate(identity)
         self._limits = limits or RateLimits()
@@ -385,7 +386,8 @@ class GrpcTransport:
         except RuntimeError as error:
             await server.stop(None)
             raise ConfigError(f"cannot listen on port {port}, which may be in use; choose another --port") from error
-        self._server, self.host = server, listen or LOOPBACK
+        self._server = server
+        self.host = listen or LOOPBACK
         starting = asyncio.ensure_future(server.start())
         try:
             await asyncio.shield(starting)

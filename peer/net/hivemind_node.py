@@ -558,7 +558,9 @@ def _limited_protocol(base: Any) -> Any:
 
     async def update_routing_table(self: Any, node_id: Any, peer: Any, responded: bool = True) -> None:
         # For every new node, hivemind scans all stored values to find those that the node should replicate.
-        storage, began_s, is_new = self.storage, time.monotonic(), responded and node_id not in self.routing_table
+        storage = self.storage
+        began_s = time.monotonic()
+        is_new = responded and node_id not in self.routing_table
         left_s, counted_s = vars(self).get("handover", (HANDOVER_S, began_s))
         left_s = min(HANDOVER_S, left_s + HANDOVER_SHARE * (began_s - counted_s))
         if is_new and left_s <= 0:
@@ -593,7 +595,9 @@ def limit_storage(storage: Any, max_values: int = MAX_STORED_VALUES, max_per_key
     Existing values can always be renewed. The only effect of a flooding attack is therefore that the targeted node
     cannot store new entries.
     """
-    store, count, counted_s = storage.store_subkey, 0, -math.inf
+    store = storage.store_subkey
+    count = 0
+    counted_s = -math.inf
 
     def store_within_limits(key: Any, subkey: Any, value: bytes, end_s: float) -> bool:
         nonlocal count, counted_s

@@ -102,7 +102,8 @@ class LanDiscovery:
         self.searched = asyncio.Event()
         """Event that is set after connecting to a discovered DHT node, or if there is no local network to search."""
 
-        self._announcement, self._join = announcement, join
+        self._announcement = announcement
+        self._join = join
         self._peers: dict[str, str] = {}  # maps service names to "KEY@host:port" addresses
 
     def local_address(self, address: str) -> str | None:

@@ -77,7 +77,8 @@ class TcpPipe:
     """A `peer.net.relay.Pipe` over a TCP connection."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
 
     async def read(self) -> bytes:
         """Return the next chunk of data, or an empty bytes object at EOF."""
@@ -245,7 +246,10 @@ class HolePunch:
     """
 
     def __init__(self, seen: str, port: int, token: bytes, is_inviter: bool) -> None:
-        self._other, self._port, self._token, self._is_inviter = parse_address(seen), port, token, is_inviter
+        self._other = parse_address(seen)
+        self._port = port
+        self._token = token
+        self._is_inviter = is_inviter
         self._found: asyncio.Future[TcpPipe] = asyncio.get_running_loop().create_future()
         self._tasks: set[asyncio.Task[None]] = set()
         # Accepted sockets are tracked here because their tasks may be cancelled before they start.
@@ -319,7 +323,8 @@ class NatTraversal:
     def __init__(self, transport: GrpcTransport, relay: RelayServer, ticket: bytes = b"") -> None:
         self._metadata = ((TICKET_KEY, ticket),)
         self.own_addresses: tuple[str, ...] = ()
-        self._transport, self._relay = transport, relay
+        self._transport = transport
+        self._relay = relay
         self._tasks: set[asyncio.Task[object]] = set()
         self._invitations = asyncio.Semaphore(MAX_INVITATIONS)
         self._answers = asyncio.Semaphore(MAX_ANSWERS)

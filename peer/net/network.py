@@ -114,7 +114,8 @@ class InternetNetwork:
     ) -> None:
         endpoint = endpoint or Endpoint()
         bootstraps, announce = endpoint.bootstraps, endpoint.announce
-        self._identity, self.peer_id = identity, identity.peer_id
+        self._identity = identity
+        self.peer_id = identity.peer_id
         self._bootstraps = [parse_multiaddr(text) for text in bootstraps]
         self._listen = _check_listen(endpoint.listen)
         self._is_client = endpoint.is_client

@@ -92,8 +92,11 @@ class ReachabilityMonitor:
         self.dht_port = 0
         self.dht_hosts: dict[int, str] = {}
         self.has_observers = True
-        self._transport, self._traversal, self._find_relays = transport, traversal, find_relays
-        self._announce, self._port_mapping = announce, port_mapping
+        self._transport = transport
+        self._traversal = traversal
+        self._find_relays = find_relays
+        self._announce = announce
+        self._port_mapping = port_mapping
         self._random = random.Random()
         self._gateway: Any = None
         self._mapped = False
@@ -220,14 +223,17 @@ class ReachabilityMonitor:
         """Request or renew a port mapping, and return whether a new mapping was created."""
         if not self._port_mapping or host is None or is_routable(host):
             return False
-        own, port, was_mapped = IPv4Address(host), self._transport.port, self._mapped
+        own = IPv4Address(host)
+        port = self._transport.port
+        was_mapped = self._mapped
         try:
             async with asyncio.timeout(MAPPING_TIMEOUT_S):
                 self._gateway = self._gateway or await _find_gateway(host)
                 await self._gateway.async_add_port_mapping(ANY, port, "TCP", port, own, True, "peerloom", LEASE)
             self._mapped = True
         except Exception:  # noqa: BLE001  the library and routers fail in many ways
-            self._gateway, self._mapped = None, False
+            self._gateway = None
+            self._mapped = False
         return self._mapped and not was_mapped
 
     async def _register(self, relays: Sequence[str]) -> list[str]:

@@ -125,7 +125,8 @@ class IncomingPipe:
     """
 
     def __init__(self, context: Any, peer_id: str, seen: str) -> None:
-        self.peer_id, self.seen = peer_id, seen
+        self.peer_id = peer_id
+        self.seen = seen
         self.closed: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._context = context
 

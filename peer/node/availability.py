@@ -111,7 +111,8 @@ class GpuYieldPolicy:
         """Return a refusal if the GPU is considered busy at `now_s` (Unix time), otherwise None."""
         other = self._watch.other_process(now_s)
         if other is not None:
-            self._checks, self._busy_s = self._checks + 1, now_s
+            self._checks = self._checks + 1
+            self._busy_s = now_s
             if self._checks >= BUSY_CHECKS:
                 self._program = gpu_usage.process_name(other)
         else:

@@ -115,7 +115,10 @@ class Replica:
         offload: Offload | None = None,
         now: Callable[[], float] | None = None,
     ) -> None:
-        self.run, self.state, self.optimizer, self._offload = run, state, optimizer, offload or {}
+        self.run = run
+        self.state = state
+        self.optimizer = optimizer
+        self._offload = offload or {}
         self.device = next(iter(state.weights.values())).device
         self.clock = RoundClock(run, state, now)
         self.lock = WeightsLock(self.device)
@@ -358,7 +361,9 @@ class Replica:
 
     def end_round(self) -> RoundStats:
         """Finish the round and begin the next one."""
-        state, clock, losses = self.state, self.clock, self._round_losses()
+        state = self.state
+        clock = self.clock
+        losses = self._round_losses()
         lr = float(self.optimizer.param_groups[0].get("lr") or 0.0) * self.lr_factor
         seconds = clock.elapsed_s
         with self.lock.for_update():
@@ -467,7 +472,9 @@ class Replica:
             peers: Number of other peers that train.
             idle: Ids of the peers whose work does not reach this peer, whatever they claim.
         """
-        revision, own, clock = self.revision, self.summary, self.clock
+        revision = self.revision
+        own = self.summary
+        clock = self.clock
 
         def tokens_of(other: StateSummary) -> int:
             is_same_model = (other.generation, other.init_hash) == (own.generation, own.init_hash)

@@ -51,7 +51,8 @@ class RoundClock:
         self.step_work = 0
         self.has_loop_ended = False
         self.is_scheduled = run.schedule.kind != "constant"
-        self._run, self._state = run, state
+        self._run = run
+        self._state = state
         self._recent_s: list[float] = []
         self._recent_work: list[int] = []
         self._round_s = self._last_round_s = self._last_round_work = self._others_work = 0.0
@@ -60,7 +61,9 @@ class RoundClock:
     def begin_round(self, keep_deadline: bool = False) -> None:
         """Reset the step count and the timer. If `keep_deadline` is set, the round's deadline is not changed."""
         self._began_s = self._stepped_s = self.now()
-        self._began_tokens, self.steps, self.work = self._state.tokens, 0, 0
+        self._began_tokens = self._state.tokens
+        self.steps = 0
+        self.work = 0
         if not keep_deadline:
             self._due_s = self._began_s + (self._run.round_seconds or 0.0)
 
@@ -74,7 +77,8 @@ class RoundClock:
         """
         state, due_s = self._state, self._due_s
         state.round += 1
-        self._last_round_s, self._last_round_work = self.elapsed_s, self.work
+        self._last_round_s = self.elapsed_s
+        self._last_round_work = self.work
         self.begin_round()
         self._round_s = self._last_round_s
         if round_s := self._run.round_seconds:
@@ -84,13 +88,16 @@ class RoundClock:
             is_plausible = self.is_speed_known or self.step_s <= (self.limits.max_lag + 1) * round_s
             if self.others_per_s and self.step_s > round_s and is_plausible:
                 missed = max(0, int(min(self._began_s - due_s, 2 * self.step_s) / round_s))
-                state.round, due_s = min(state.round + missed, max(state.round, self.rounds)), due_s + missed * round_s
+                state.round = min(state.round + missed, max(state.round, self.rounds))
+                due_s = due_s + missed * round_s
             if self._began_s - due_s < MAX_LATE_ROUNDS * round_s:
                 self._due_s = min(due_s + round_s, self._due_s)
 
     def set_round(self, round: int, tokens: int) -> None:
         """Set the round and the token count."""
-        self._state.round, self._state.tokens, self._began_tokens = round, tokens, tokens
+        self._state.round = round
+        self._state.tokens = tokens
+        self._began_tokens = tokens
         # Move an expired deadline forward, because the new round number already accounts for the delay.
         if (round_s := self._run.round_seconds) and self._due_s < self.now():
             self._due_s += math.ceil((self.now() - self._due_s) / round_s) * round_s
@@ -111,16 +118,20 @@ class RoundClock:
         If the swarm's total token count is below `min_tokens`, it is increased to that value.
         """
         state, now_s = self._state, self.now()
-        seconds, self._stepped_s = now_s - self._stepped_s, now_s
+        seconds = now_s - self._stepped_s
+        self._stepped_s = now_s
         # Cap the elapsed time, because the process may have been suspended.
         self._others_work += min(seconds, 2 * self.step_s) * self.others_per_s
         others, self._others_work = divmod(self._others_work, 1)
         state.tokens = max(state.tokens + work + int(others), min_tokens)
-        state.step, state.work = state.step + 1, state.work + work
-        self.steps, self.work = self.steps + 1, self.work + work
+        state.step = state.step + 1
+        state.work = state.work + work
+        self.steps = self.steps + 1
+        self.work = self.work + work
         self._recent_work = [*self._recent_work[1 - RECENT_STEPS :], work]
         recent_s = [*self._recent_s[1 - RECENT_STEPS :], max(1e-6, seconds)]
-        self.step_s, self._recent_s = median_low(recent_s), recent_s
+        self.step_s = median_low(recent_s)
+        self._recent_s = recent_s
 
     @property
     def round(self) -> int:

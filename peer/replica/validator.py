@@ -79,14 +79,19 @@ class Validator:
         folder: Path | None = None,
     ) -> None:
         self.folder = folder
-        self.replica, self.eval_fn, self.monitor = replica, eval_fn, ValidationMonitor()
+        self.replica = replica
+        self.eval_fn = eval_fn
+        self.monitor = ValidationMonitor()
         self.epoch: Callable[[], float | None] = lambda: None
-        self._log, self._eval_mode, self._now = log, eval_mode, replica.clock.now
+        self._log = log
+        self._eval_mode = eval_mode
+        self._now = replica.clock.now
         self.private_eval_fn: EvalFn | None = None
         self.default_dataset = "shared"
         self.min_cost_s = 0.0
         self._alarms = frozenset[str]()
-        self._took_s, self._ended_s = 0.0, self._now()
+        self._took_s = 0.0
+        self._ended_s = self._now()
 
     @property
     def dataset(self) -> str:

@@ -51,7 +51,8 @@ class AmendmentStore:
     """
 
     def __init__(self, run: Run, file: Path | None = None) -> None:
-        self._run, self._file = run, file
+        self._run = run
+        self._file = file
         self._signed = AmendmentUpdate()
         self._random = runtime.rng()
         self._changed = asyncio.Event()
@@ -173,7 +174,8 @@ class AmendmentStore:
             return False
         change.DiscardUnknownFields()  # unknown fields are not covered by the signature
         try:
-            self.current, self._signed = Amendment.from_wire(change), change
+            self.current = Amendment.from_wire(change)
+            self._signed = change
         except ValueError:
             return False
         self._changed.set()

@@ -49,7 +49,8 @@ class Simulation:
 
     def __init__(self, experiment: Experiment, corpus: Corpus, device: torch.device) -> None:
         run = experiment.run
-        self.experiment, self.round = experiment, 0
+        self.experiment = experiment
+        self.round = 0
         links = experiment.load_links()
         round_s = experiment.round_s(links)
         changes = network_model.churn(experiment.churn or "0", experiment.peers, round_s, run.rounds, run.seed)

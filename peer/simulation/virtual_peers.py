@@ -90,12 +90,18 @@ class World:
         self, experiment: Experiment, corpus: Corpus, links: Links, changes: Sequence[Change], device: torch.device
     ) -> None:
         run, count = experiment.run, experiment.peers
-        self.now_s, self.round_s = 0.0, experiment.round_s(links)
+        self.now_s = 0.0
+        self.round_s = experiment.round_s(links)
         if experiment.algorithm != "peerloom":
             run = replace(run, round_seconds=None, inner_steps=max(1, round(self.round_s / links.round_s(1))))
             run = replace(run, outer=OuterConfig(gain=1.0))  # A synchronous algorithm has its own outer step.
-        self.experiment, self.run, self.corpus, self.links, self.device = experiment, run, corpus, links, device
-        self.presence, self.random = Presence(changes, count), random.Random(run.seed)
+        self.experiment = experiment
+        self.run = run
+        self.corpus = corpus
+        self.links = links
+        self.device = device
+        self.presence = Presence(changes, count)
+        self.random = random.Random(run.seed)
         self.model: nn.Module = causal_lm.build_model(run.config, run.seed).to(device)
         self._gradients = BatchedGradients(self.model)
         parts = np.array_split(np.asarray(corpus.train), count) if experiment.non_iid else [corpus.train] * count

@@ -31,7 +31,8 @@ class RecoveryPolicy:
         """
         if round >= self._failed_round + self.HEALTHY_ROUNDS:
             self._failures = 0
-        self._failures, self._failed_round = self._failures + 1, max(round, self._failed_round)
+        self._failures = self._failures + 1
+        self._failed_round = max(round, self._failed_round)
         return self.SOURCES[self._failures - 1 :]
 
 

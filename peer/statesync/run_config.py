@@ -68,7 +68,8 @@ class RunConfigServer:
     """Serves the run's definition."""
 
     def __init__(self, run: Run) -> None:
-        self._run_id, self._attachments = run.run_id, run.attachments()
+        self._run_id = run.run_id
+        self._attachments = run.attachments()
         self._definition = {RUN: run.canonical().encode(), SIGNATURE: bytes.fromhex(run.signature)}
         # Peer ids of the readers, with one entry per open stream.
         self._readers = list[str]()

@@ -127,7 +127,9 @@ class Tail:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._inode, self._offset, self._line = -1, 0, b""
+        self._inode = -1
+        self._offset = 0
+        self._line = b""
         self._has_read = False
 
     def new(self) -> Iterator[EventRecord]:
@@ -154,7 +156,9 @@ class Tail:
                     unread = dict(islice(unread.items(), COMPLETE_FILES))
             for inode, file in reversed(unread.items()):
                 while (line := file.readline()).endswith(b"\n"):  # An incomplete line is read again on the next call.
-                    self._inode, self._offset, self._line = inode, file.tell(), line
+                    self._inode = inode
+                    self._offset = file.tell()
+                    self._line = line
                     yield line
 
     def _is_current(self, file: BinaryIO) -> bool:

@@ -47,7 +47,8 @@ class GpuUsage:
 
     def __init__(self, nvml: Any, uuid: str) -> None:
         nvml.nvmlInit()
-        self._nvml, self._handle = nvml, nvml.nvmlDeviceGetHandleByUUID(f"GPU-{uuid.removeprefix('GPU-')}")
+        self._nvml = nvml
+        self._handle = nvml.nvmlDeviceGetHandleByUUID(f"GPU-{uuid.removeprefix('GPU-')}")
 
     def other_process(self, now_s: float) -> int | None:
         """Return the PID of another program that is using the GPU at Unix time `now_s`, or None if there is none."""

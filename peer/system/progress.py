@@ -23,7 +23,8 @@ class Heartbeat:
     """Logs the most recently started activity whenever nothing has been printed for `MAX_SILENCE_S` seconds."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock, self._output_s = clock, clock()
+        self._clock = clock
+        self._output_s = clock()
         self._activities: dict[object, Callable[[], str]] = {}
 
     @contextmanager

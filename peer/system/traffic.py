@@ -22,7 +22,8 @@ class MonthlyTraffic:
     """
 
     def __init__(self, path: Path) -> None:
-        self._path, self._flushing = path, Lock()
+        self._path = path
+        self._flushing = Lock()
         # Each value is a (month, byte count) pair.
         self._counted = self._saved = "", 0
         with suppress(OSError, ValueError, LookupError, TypeError):

@@ -67,7 +67,10 @@ class Daemon:
         on_event: Callable[[EventRecord], None] | None = None,
         **options: Any,
     ) -> None:
-        self._config, self._run, self._home, self._workers = config, run, home, workers
+        self._config = config
+        self._run = run
+        self._home = home
+        self._workers = workers
         self._on_event = on_event
         self._status = Status()
         self.swarm = AsyncSwarm(run, home, organize=False, config=config, on_event=self._record_event, **options)

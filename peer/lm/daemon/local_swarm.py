@@ -103,7 +103,9 @@ class LocalPeer:
     """One daemon of a local swarm."""
 
     def __init__(self, child: ChildProcess) -> None:
-        self.child, self.home, self.status = child, Home(child.log.parent), Status()
+        self.child = child
+        self.home = Home(child.log.parent)
+        self.status = Status()
         self.name = self.home.path.name
         self._log = Tail(self.home.events)
 

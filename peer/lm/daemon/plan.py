@@ -81,8 +81,12 @@ class ProgressReporter:
     """Logs the estimated duration and the forecast once the speeds are known."""
 
     def __init__(self, config: Config, run: Manifest, swarm: Swarm, optimizer: Optimizer) -> None:
-        self._config, self._run, self._info, self._optimizer = config, run, swarm.info, optimizer
-        self._parameters, self._steps = swarm.info.parameters, 0
+        self._config = config
+        self._run = run
+        self._info = swarm.info
+        self._optimizer = optimizer
+        self._parameters = swarm.info.parameters
+        self._steps = 0
         self._is_cpu = all(each.is_cpu for group in optimizer.param_groups for each in group["params"])
         self._reported_time = self._warned_of_epochs = False
         self._reported_speedup = 0.0
@@ -95,7 +99,8 @@ class ProgressReporter:
         Args:
             status: The peer's status according to the events that it has logged so far.
         """
-        progress, self._steps = self._optimizer.progress, self._steps + 1
+        progress = self._optimizer.progress
+        self._steps = self._steps + 1
         is_slow_cpu = progress.step_s > SLOW_STEP_S and self._is_cpu and self._steps > 1  # The first also warms up.
         if self._optimizer.finished or not progress.step_s or (self._steps < SETTLED_STEPS and not is_slow_cpu):
             return

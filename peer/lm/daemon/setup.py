@@ -87,7 +87,8 @@ def set_up_training(
     if placement.reason:
         logger.info("%s", placement.reason)
     trainer = Trainer(run, gradients, reader, placement, info)
-    info.model, info.dtype = run.model, str(backend.dtype).removeprefix("torch.")
+    info.model = run.model
+    info.dtype = str(backend.dtype).removeprefix("torch.")
     info.join_command = "peer join {}"
 
     def measure_corpus() -> None:

@@ -100,7 +100,8 @@ class HubClient:
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock, self._resume_s = clock, clock()
+        self._clock = clock
+        self._resume_s = clock()
         self._on_download: Callable[[int], None] = lambda size_bytes: None
         self._listings: dict[tuple[str, str], Listing] = {}
 
@@ -146,7 +147,9 @@ class HubClient:
         from huggingface_hub import constants, get_session, get_token
 
         self._check_rate_limit()
-        url, headers, body = f"{constants.ENDPOINT}/{path}", {"user-agent": "peerloom"}, bytearray()
+        url = f"{constants.ENDPOINT}/{path}"
+        headers = {"user-agent": "peerloom"}
+        body = bytearray()
         if not constants.HF_HUB_DISABLE_IMPLICIT_TOKEN and (token := get_token()):
             # The HTTP client removes this header when it is redirected to another host.
             headers["authorization"] = f"Bearer {token}"
@@ -189,7 +192,9 @@ class _RangeReader(io.RawIOBase):
     """A seekable remote file that sends one HTTP range request per read."""
 
     def __init__(self, path: str, size_bytes: int) -> None:
-        self._path, self._size_bytes, self._position = path, size_bytes, 0
+        self._path = path
+        self._size_bytes = size_bytes
+        self._position = 0
 
     def readable(self) -> bool:
         return True

@@ -65,7 +65,8 @@ class ShardSampler:
     """
 
     def __init__(self, count: int, shards: int, seed: int) -> None:
-        self.count, self.shards = count, shards
+        self.count = count
+        self.shards = shards
         self.groups = max(1, min(count, shards))
         self._seed = seed
         # Permutations are cached because an epoch may be as short as one window if the groups are small.
@@ -152,7 +153,9 @@ class Sequences:
 
         The windows have shape (count, sequence_length + 1).
         """
-        epoch, row, indices = place.epoch, place.row, list[int]()
+        epoch = place.epoch
+        row = place.row
+        indices = list[int]()
         while len(indices) < count:
             order = self._sampler.order(shard, epoch)
             part = order[row : row + count - len(indices)]

@@ -55,8 +55,13 @@ class Documents:
     def __init__(
         self, name: str, find_units: Callable[[], list[Unit]], tokenizer: Tokenizer, length: int, shards: int, seed: int
     ) -> None:
-        self.name, self.length, self.filter = name, length, RowFilter(name)
-        self._find_units, self._tokenizer, self._shards, self._seed = find_units, tokenizer, shards, seed
+        self.name = name
+        self.length = length
+        self.filter = RowFilter(name)
+        self._find_units = find_units
+        self._tokenizer = tokenizer
+        self._shards = shards
+        self._seed = seed
         self._units: list[Unit] = []
         # The training and validation readers start concurrently, so the lookup of the units is guarded by a lock.
         self._lock = threading.Lock()
@@ -91,7 +96,9 @@ class Documents:
         units = self.units()
         parts = -(-min(self._shards, MAX_PARTS) // len(units))
         sampler = ShardSampler(len(units) * parts, self._shards, self._seed)
-        epoch, done, row = place.epoch, place.unit, place.row
+        epoch = place.epoch
+        done = place.unit
+        row = place.row
         last_nonempty = epoch
         # This number of epochs is sufficient to visit every part of the source.
         while epoch <= last_nonempty + 2 * sampler.groups:
@@ -102,7 +109,9 @@ class Documents:
                         last_nonempty = epoch
                         yield DataCursor(epoch, number, at), text
                 row = 0
-            epoch, done, row = epoch + 1, 0, 0
+            epoch = epoch + 1
+            done = 0
+            row = 0
         raise ConfigError(f"data '{self.name}' contains no text to train on; check its content, or use other data")
 
     def all_texts(self) -> Iterator[str]:
@@ -180,7 +189,8 @@ class Prefetcher:
     """
 
     def __init__(self, documents: Documents, timeout_s: float, preview: Callable[[Tokens], None] | None = None) -> None:
-        self._documents, self._timeout_s = documents, timeout_s
+        self._documents = documents
+        self._timeout_s = timeout_s
         self._preview = preview
         self._queue: Queue[Window | BaseException] = Queue()
         self._closed = threading.Event()
@@ -210,10 +220,12 @@ class Prefetcher:
         """
         if self._next != (shard, place):
             self.close()
-            self._queue, self._closed = Queue(max(MIN_AHEAD, AHEAD_TOKENS // self._documents.length)), threading.Event()
+            self._queue = Queue(max(MIN_AHEAD, AHEAD_TOKENS // self._documents.length))
+            self._closed = threading.Event()
             arguments = (shard, place, self._queue, self._closed)
             threading.Thread(target=self._fill, args=arguments, name="prefetch", daemon=True).start()
-        self._next, windows = None, list[Tokens]()
+        self._next = None
+        windows = list[Tokens]()
         while len(windows) < count and (item := self._take(given_up)):
             if isinstance(item, BaseException):
                 raise item
@@ -228,7 +240,8 @@ class Prefetcher:
     def close(self) -> None:
         """Signal the background thread to stop, without waiting for it. This method is idempotent."""
         self._closed.set()
-        self._next, self._outage = None, ""
+        self._next = None
+        self._outage = ""
         with suppress(Empty):
             self._queue.get_nowait()  # Free a slot in the queue to unblock the background thread.
 
@@ -248,7 +261,9 @@ class Prefetcher:
         while not closed.is_set():
             try:
                 for window in self._documents.windows(shard, place):
-                    self._outage, place, retry_s = "", window.place, FIRST_RETRY_S
+                    self._outage = ""
+                    place = window.place
+                    retry_s = FIRST_RETRY_S
                     out.put(window)
                     if closed.is_set():
                         return

@@ -265,7 +265,9 @@ def pack(conversations: Iterable[tuple[Key, Ids]], length: int) -> Iterator[tupl
     Raises:
         ConfigError: If all conversations, or `_MAX_DROPPED` consecutive conversations, are dropped.
     """
-    window, used, dropped = PADDING.repeat(length + 1), 0, 0
+    window = PADDING.repeat(length + 1)
+    used = 0
+    dropped = 0
     for key, conversation in conversations:
         tokens = conversation[:length]
         dropped = 0 if count_labels(tokens[None]) else dropped + 1

@@ -73,7 +73,9 @@ def generate_text(
 @torch.no_grad()
 def _next_logits(model: nn.Module, ids: list[int], context: int) -> Iterator[Tensor]:
     """Yield next-token logits of shape (1, vocabulary). The caller appends one id to ``ids`` after each yield."""
-    start, cache, device = 0, dict[str, Any](), next(model.eval().parameters()).device
+    start = 0
+    cache = dict[str, Any]()
+    device = next(model.eval().parameters()).device
     while True:
         if len(ids) - start >= context:
             start, cache = len(ids) - context // 2, {}

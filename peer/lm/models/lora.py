@@ -158,7 +158,8 @@ class LoraConfig:
         `model` must have been returned by `inject`, and may be on any device.
         """
         config, (repository, _, commit) = model.peft_config["default"], self.base.removeprefix(hub.HUB).partition("@")
-        config.base_model_name_or_path, config.revision = repository or str(cache), commit or None
+        config.base_model_name_or_path = repository or str(cache)
+        config.revision = commit or None
         config.save_pretrained(folder)
         names = causal_lm.trained_parameters(model)
         save_file(

@@ -62,7 +62,8 @@ class MatrixOptimizer(torch.optim.Optimizer):
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
         """Perform a single optimization step on every weight that has a gradient. Closures are not supported."""
         # Reassign `state` and `param_groups`, because `load_state_dict` replaces both objects.
-        self._adamw.state, self._adamw.param_groups = self.state, self.param_groups[1:]
+        self._adamw.state = self.state
+        self._adamw.param_groups = self.param_groups[1:]
         self._adamw.step()
         self.step_matrices(
             [each for each in self._matrices.values() if each.grad is not None], self.param_groups[0]["lr"]

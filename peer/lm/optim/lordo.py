@@ -79,7 +79,10 @@ def low_rank_step(weight: Tensor, gradient: Tensor, state: Mapping[str, Tensor],
 
     The caller must increment ``state["step"]`` before calling this function.
     """
-    basis, first, second, step = state["basis"], state["exp_avg"], state["exp_avg_sq"], int(state["step"])
+    basis = state["basis"]
+    first = state["exp_avg"]
+    second = state["exp_avg_sq"]
+    step = int(state["step"])
     low = _project(basis, gradient)
     first.lerp_(low, 1 - inner.beta1)
     second.mul_(inner.beta2).addcmul_(low, low, value=1 - inner.beta2)
@@ -134,7 +137,9 @@ def rotate(state: Mapping[str, Tensor], basis: Tensor, inner: InnerConfig) -> No
     The transformation is always exact for u. It is exact for v if the rows of QᵀG are uncorrelated. After an
     out-of-memory error, `state` is unchanged.
     """
-    first, second, steps = state["exp_avg"], state["exp_avg_sq"], int(state["step"])
+    first = state["exp_avg"]
+    second = state["exp_avg_sq"]
+    steps = int(state["step"])
     if steps:
         turn = basis.mT @ state["basis"]  # R
         mean = first / (1 - inner.beta1**steps)

@@ -182,7 +182,9 @@ class HeldOutComparison:
 
     def __init__(self, model: nn.Module, windows: Sequence[Ints], device: torch.device) -> None:
         self.spread = WeightSpread()
-        self._model, self._windows, self._device = model, windows, device
+        self._model = model
+        self._windows = windows
+        self._device = device
         self._last_loss: float | None = None
 
     def add(self, weights: Tensors, count: float = 1.0) -> float:

@@ -55,7 +55,8 @@ class GradientAccumulator:
         if self._keeps_checkpointing and model.supports_gradient_checkpointing:
             self._set_checkpointing(True)
         self._abandoned = False
-        self._stable_steps, self._growth_steps = 0, GROWTH_STEPS
+        self._stable_steps = 0
+        self._growth_steps = GROWTH_STEPS
         self._forward_done: torch.cuda.Event | None = None
 
     @property
@@ -173,7 +174,8 @@ class GradientAccumulator:
 
     def _shrink(self, length: int) -> None:
         """Halve the micro-batch size, or enable gradient checkpointing. The effective batch size is unchanged."""
-        self._stable_steps, self._growth_steps = 0, 2 * self._growth_steps
+        self._stable_steps = 0
+        self._growth_steps = 2 * self._growth_steps
         if self.micro_batch > 1:
             self.micro_batch //= 2
             logger.info("memory is low; temporarily reducing the micro-batch size to %d", self.micro_batch)
@@ -195,7 +197,9 @@ def batch_loss(model: nn.Module, windows: NDArray[np.int64], backend: Backend, m
     Raises:
         ConfigError: If a single sequence does not fit into memory.
     """
-    loss, device, dtype = NextTokenLoss(model), backend.device, backend.dtype
+    loss = NextTokenLoss(model)
+    device = backend.device
+    dtype = backend.dtype
     while micro_batch:
         try:
             parts = np.split(windows, range(micro_batch, len(windows), micro_batch))

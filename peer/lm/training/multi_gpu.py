@@ -111,7 +111,8 @@ class WorkerGroup:
             self._tensors = dist.new_group(timeout=timeout)
             self._messages = dist.new_group(backend="gloo", timeout=timeout)
             self._exits = dist.new_group(backend="gloo", timeout=timeout)
-        self.rank, self.size = dist.get_rank(), dist.get_world_size()
+        self.rank = dist.get_rank()
+        self.size = dist.get_world_size()
         self.local_rank = int(environment.get("LOCAL_RANK", self.rank))
 
     def device(self, names: str) -> str:
@@ -177,8 +178,10 @@ class DataParallelGradients(GradientAccumulator):
 
     def __init__(self, workers: WorkerGroup, model: nn.Module, task: WorkerTask, backend: Backend) -> None:
         super().__init__(model, backend, task.batch, task.length)
-        self._workers, self._task = workers, task
-        self._unreduced, self._fixed_sent = False, bool(task.lora)
+        self._workers = workers
+        self._task = task
+        self._unreduced = False
+        self._fixed_sent = bool(task.lora)
         workers.broadcast_bytes(json.dumps(asdict(task)).encode())
         self._parameters = list(causal_lm.trained_parameters(model).values())
 

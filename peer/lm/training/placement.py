@@ -170,8 +170,11 @@ class PartwiseOptimizer(torch.optim.Optimizer):
         self, optimizer: torch.optim.Optimizer, weights: Collection[Tensor], offloaded: Collection[Tensor]
     ) -> None:
         super().__init__(list(weights), {"lr": optimizer.defaults["lr"]})
-        self.param_groups, self.state = optimizer.param_groups, optimizer.state
-        self._optimizer, self._weights, self._offloaded = optimizer, list(weights), set(offloaded)
+        self.param_groups = optimizer.param_groups
+        self.state = optimizer.state
+        self._optimizer = optimizer
+        self._weights = list(weights)
+        self._offloaded = set(offloaded)
 
     def __getattr__(self, name: str) -> Any:
         if name == "end_round":  # see `peer.lm.optim`
@@ -182,7 +185,8 @@ class PartwiseOptimizer(torch.optim.Optimizer):
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
         """Update every weight that has a gradient. Closures are not supported."""
         # Pass both attributes to the wrapped optimizer again, because load_state_dict replaces them.
-        self._optimizer.state, self._optimizer.param_groups = self.state, self.param_groups
+        self._optimizer.state = self.state
+        self._optimizer.param_groups = self.param_groups
         gradients = {weight: weight.grad for weight in self._weights if weight.grad is not None}
         for weight in gradients:
             weight.grad = None

@@ -72,8 +72,12 @@ class Trainer:
         placement: Placement | None = None,
         info: TaskInfo | None = None,
     ) -> None:
-        self.gradients, self.model, self.device = gradients, gradients.model, gradients.backend.device
-        self._run, self._reader, self._info = run, reader, info or TaskInfo()
+        self.gradients = gradients
+        self.model = gradients.model
+        self.device = gradients.backend.device
+        self._run = run
+        self._reader = reader
+        self._info = info or TaskInfo()
         self.offload = placement.moved if placement else {}
         weights = trained_parameters(self.model)
         self._weights = list(weights.values())
@@ -113,7 +117,8 @@ class Trainer:
             self._reset_scaler()
         loss = self.gradients.accumulate(batch, scale=self._scaler.get_scale())
         self.gradients.wait_for_forward()
-        info.micro_batch, info.bad_rows = self.gradients.micro_batch, self._reader.bad_rows
+        info.micro_batch = self.gradients.micro_batch
+        info.bad_rows = self._reader.bad_rows
         if loss is not None:
             self.cursor = cursor  # Advance the cursor first, because the optimizer step may save it in a checkpoint.
             self._try_update(optimizer, loss)
@@ -190,7 +195,9 @@ class ValidationSet:
     """
 
     def __init__(self, trainer: Trainer, read: Callable[[], Ints], retry_s: float = RETRY_S) -> None:
-        self._trainer, self._read, self._retry_s = trainer, read, retry_s
+        self._trainer = trainer
+        self._read = read
+        self._retry_s = retry_s
         self._windows: Ints | None = None
         self.error: PeerError | None = None
         self._start_reading()

@@ -360,7 +360,8 @@ class Curve:
         while self.points and self.points[-1][1] // self._interval >= round // self._interval:
             self.points.pop()
         if len(self.points) == MAX_POINTS:
-            self.points, self._interval = self.points[::2], 2 * self._interval
+            self.points = self.points[::2]
+            self._interval = 2 * self._interval
         self.points.append((time_s, round, value))
 
 
@@ -375,8 +376,13 @@ class HomeReader:
     """
 
     def __init__(self, home: Home) -> None:
-        self._home, self._log, self._logged = home, Tail(home.events), Status()
-        self.loss, self.others_loss, self.divergence, self.validation = Curve(), Curve(), Curve(), Curve()
+        self._home = home
+        self._log = Tail(home.events)
+        self._logged = Status()
+        self.loss = Curve()
+        self.others_loss = Curve()
+        self.divergence = Curve()
+        self.validation = Curve()
 
     def read(self) -> Status:
         """Read any new events and return the current status.

@@ -51,7 +51,8 @@ class HomePage:
 
     def __init__(self, home: Home) -> None:
         self.home = home
-        self._reader, self._samples = HomeReader(home), Samples(home)
+        self._reader = HomeReader(home)
+        self._samples = Samples(home)
 
     def figures(self) -> Figures:
         """Return the current page content."""
@@ -142,7 +143,8 @@ class RunPage:
     """
 
     def __init__(self, network: Network, link: JoinLink) -> None:
-        self._network, self._link = network, link
+        self._network = network
+        self._link = link
         self._figures: Figures = {"name": "peerloom", "state": "loading", "sentence": "Looking up the run's peers."}
         self._loss = Curve()
 

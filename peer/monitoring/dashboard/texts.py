@@ -78,7 +78,8 @@ class Samples:
     """
 
     def __init__(self, home: Home) -> None:
-        self._home, self._next_s = home, 0.0
+        self._home = home
+        self._next_s = 0.0
         self.all: list[dict[str, Any]] = []
         with suppress(OSError, ValueError, LookupError, TypeError):
             self.all = [

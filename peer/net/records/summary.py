@@ -83,14 +83,18 @@ class StateSummary:
     def to_wire(self) -> Summary:
         """Return the protobuf message."""
         message = Summary(round=self.round, generation=self.generation, untrained=self.weights != "trained")
-        message.tokens, message.init_hash, message.work_weight = self.tokens, self.init_hash, self.work_weight
+        message.tokens = self.tokens
+        message.init_hash = self.init_hash
+        message.work_weight = self.work_weight
         message.done = self.is_done
         message.final = self.is_final
         if self.fingerprint is not None:
             message.fingerprint.weights.extend(self.fingerprint.weights)
             message.fingerprint.frozen.extend(self.fingerprint.frozen)
         if (found := self.validation) is not None:
-            message.loss, message.loss_round, message.dataset = found.loss, found.round, found.dataset
+            message.loss = found.loss
+            message.loss_round = found.round
+            message.dataset = found.dataset
         return message
 
     @classmethod
