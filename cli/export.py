@@ -99,7 +99,8 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
     if merge or not (run.lora and flags["no_eval"]):
         _check_memory(run, from_swarm, evaluates=not flags["no_eval"], merge=merge)
     # An adapter refers to its base model by a path in the cache if that model is not on the Hub.
-    if run.lora and (merge or (from_swarm and not run.lora.base and run.lora.serve == "always")):
+    is_base_served = run.lora is not None and not run.lora.base and run.lora.serve == "always"
+    if (run.lora and merge) or (is_base_served and from_swarm):
         download_base(run, config, home)
     found = _verified_weights(run, config, home, out, count, flags)
     # Only a peer of the run knows the work of members who have left.

@@ -88,14 +88,11 @@ class SwarmObserver:
             (self._replica.clock.work_per_s, [each.claims.tokens_per_s for each in live]),
             (self._replica.work_weight**2, [each.summary.work_weight**2 for each in live]),
         ):
+            if not own or len(live) < 2 or self._replica.is_auxiliary:
+                continue
             counted = plausible_speeds(own, claims, self._run.exchange.max_speed)
             for member, claim, speed in zip(live, claims, counted, strict=True):
-                if (
-                    own
-                    and len(live) > 1
-                    and not self._replica.is_auxiliary
-                    and (claim or 0.0) > REPORTED_EXCESS * speed
-                ):
+                if (claim or 0.0) > REPORTED_EXCESS * speed:
                     outliers.add(member.peer_id)
         online = {each.peer_id for each in self._members.live}
         may_differ = online & self._stats.trust.distrusted and not self._run.exchange.non_iid

@@ -167,7 +167,7 @@ def _describe_distrust(reasons: Mapping[str, str], advice: str) -> str:
 
 def outcome_message(applied: bool | None) -> Message:
     """Return the message that tells a partner whether the delta of an exchange was applied."""
-    ending = Outcome.UNKNOWN if applied is None else Outcome.APPLIED if applied else Outcome.NOT_APPLIED
+    ending = {None: Outcome.UNKNOWN, True: Outcome.APPLIED, False: Outcome.NOT_APPLIED}[applied]
     return Message(outcome=Outcome(result=ending))
 
 

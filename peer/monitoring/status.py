@@ -287,14 +287,8 @@ def update(status: Status, record: EventRecord) -> Status:
         case "resume":
             status.paused = None
             _set_activity(status, "training", status.peers, record["time"])
-        case "stop" if not record.get("saved", True):
-            status.stopped = _incident({**record, "reason": "error", "detail": f"it stopped {record['detail']}"})
-        case "stop" if record.get("verdict") == "unconfirmed" and record["reason"] != "error":
-            status.stopped = _incident({**record, "reason": "error", "detail": UNCONFIRMED})
-        case "stop" if record["reason"] == "finished" and _has_left_early(status, record):
-            status.stopped = _incident({**record, "reason": "rounds"})
         case "stop":
-            status.stopped = _incident(record)
+            status.stopped = _incident(record | _explain_stop(status, record))
     status.last_event = record["time"]
     return status
 
@@ -308,6 +302,17 @@ def _set_activity(status: Status, phase: str, peers: int, time: str) -> None:
     if not peers:
         status.was_alone = True
         status.work_share = None
+
+
+def _explain_stop(status: Status, stop: EventRecord) -> EventRecord:
+    """Return the fields of a `stop` event that are shown differently from how they were logged."""
+    if not stop.get("saved", True):
+        return {"reason": "error", "detail": f"it stopped {stop['detail']}"}
+    if stop.get("verdict") == "unconfirmed" and stop["reason"] != "error":
+        return {"reason": "error", "detail": UNCONFIRMED}
+    if stop["reason"] == "finished" and _has_left_early(status, stop):
+        return {"reason": "rounds"}
+    return {}
 
 
 def _has_left_early(status: Status, stop: EventRecord) -> bool:

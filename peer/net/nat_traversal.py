@@ -351,7 +351,9 @@ class NatTraversal:
                     connecting.add_done_callback(lambda _: self._invitations.release())
                     self._track_task(connecting)
                     await asyncio.wait({connecting})
-                    if error := Unreachable("the network is closed") if connecting.cancelled() else connecting.result():
+                    if connecting.cancelled():
+                        raise Unreachable("the network is closed")
+                    if error := connecting.result():
                         raise error
         except TimeoutError:
             raise Unreachable(f"no route to the peer was found within {timeout_s:g} s") from None

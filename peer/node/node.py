@@ -527,7 +527,8 @@ class Node:
                 components.checkpoints.close()
         with suppress(Exception):
             runtime.wait(self._stopped)
-        if (failure := self._stopped.exception() or (error if isinstance(error, Exception) else None)) is not None:
+        failure = self._stopped.exception() or (error if isinstance(error, Exception) else None)
+        if failure is not None:
             detail = str(failure) if isinstance(failure, PeerError) else repr(failure)
             self.end = Stop(self._round, "error", detail, self._is_saved, self.verdict.outcome.value)
         assert self.end is not None

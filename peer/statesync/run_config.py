@@ -84,7 +84,8 @@ class RunConfigServer:
         """
         busy = _BUSY if len({*self._readers} - {stream.peer_id}) >= MAX_READERS else None
         is_withheld = request.file.startswith(RESTRICTED) and request.file not in self._attachments
-        if refusal := check_request(request, self._run_id) or (_NOT_SERVED if is_withheld else busy):
+        withheld = _NOT_SERVED if is_withheld else None
+        if refusal := check_request(request, self._run_id) or withheld or busy:
             await refuse(stream, refusal)
             return
         self._readers.append(stream.peer_id)

@@ -206,7 +206,8 @@ class StateServer:
                 return  # The state has been replaced. The reader reconnects and checks the new header.
             await stream.send(Message(block_header=BlockHeader(round=state.round)), IDLE_TIMEOUT_S)
             for at in range(0, len(payload), FRAGMENT_BYTES):
-                if refusal := self._members.check_access(stream.peer_id) or (_STOPPING if self._closed else None):
+                stopping = _STOPPING if self._closed else None
+                if refusal := self._members.check_access(stream.peer_id) or stopping:
                     raise ProtocolError(refusal.reason, refusal.detail)
                 await stream.send(Message(fragment=Fragment(payload=payload[at : at + FRAGMENT_BYTES])), IDLE_TIMEOUT_S)
             yield len(payload)

@@ -130,7 +130,7 @@ def rate(bits_per_s: float) -> str:
 
 def percent(share: float) -> str:
     """Format a ratio as a percentage with two significant digits, such as "0.79 %" or "12 %"."""
-    digits = 0 if share >= 0.1 else 1 if share >= 0.01 else 2
+    digits = sum(share < limit for limit in (0.1, 0.01))
     return f"{100 * share:.{digits}f} %"
 
 

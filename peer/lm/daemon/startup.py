@@ -151,9 +151,10 @@ def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tu
     paths, is_new = config.data or run.data.corpus, not home.manifest.exists()
     if not run.organizer and config.run != home.manifest:
         is_own = is_new and config.data and config.link is None
+        defines_run = config.run or config.model or config.init
         if is_own:
             run = _start_on_own_data(config, run, home)
-        elif (config.run or config.model or config.init) and (is_new or run.run_id != _stored_run(home).run_id):
+        elif defines_run and (is_new or run.run_id != _stored_run(home).run_id):
             run = _organize(config, complete_run(config, run), home)
     _check_length(config, run, home)
     run.check_lora(config.lora, config.load_in_4bit)

@@ -316,8 +316,10 @@ def _training_split(subset: _Subset, names: Sequence[str]) -> list[str]:
 
     globs: list[str] = []
     for entry in [subset.data_files] if isinstance(subset.data_files, str) else subset.data_files:
-        paths = entry if isinstance(entry, str) else entry.path if entry.split == "train" else []
-        globs += [paths] if isinstance(paths, str) else paths
+        if isinstance(entry, str):
+            globs.append(entry)
+        elif entry.split == "train":
+            globs += [entry.path] if isinstance(entry.path, str) else entry.path
     folder = f"{subset.data_dir.rstrip('/')}/".removeprefix("./").lstrip("/")
     inside = [name.removeprefix(folder) for name in names if name.startswith(folder)]
     try:

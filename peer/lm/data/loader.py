@@ -398,7 +398,9 @@ def _describe_split(train: list[Tokens], heldout: Tokens) -> str:
 
 def _text_bytes(file: File) -> float:
     """Estimate the uncompressed size of a file's text in bytes, using typical compression ratios for English."""
-    return file.size_bytes * (1.6 if file.content.format is Format.PARQUET else 2.7 if file.content.compression else 1)
+    if file.content.format is Format.PARQUET:
+        return 1.6 * file.size_bytes
+    return 2.7 * file.size_bytes if file.content.compression else file.size_bytes
 
 
 def _downloaded(source: Source) -> Source:

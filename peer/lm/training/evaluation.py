@@ -50,7 +50,7 @@ class Evaluation:
     @property
     def perplexity(self) -> float:
         """The perplexity, exp(loss), or infinity if the result would overflow."""
-        return math.exp(self.loss) if self.loss < 700 else self.loss if math.isnan(self.loss) else math.inf
+        return math.inf if self.loss >= 700 else math.exp(self.loss)
 
     @property
     def bits_per_byte(self) -> float:

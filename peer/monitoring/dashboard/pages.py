@@ -72,13 +72,14 @@ class HomePage:
         is_offline = state in OFFLINE_STATES
         step_size = describe_step_size(status)
         details = [*lines(status), *network_lines(status)]
+        action = "pause" if self.home.paused_s is None else "resume"
         return {
             "name": status.name or "peerloom",
             "state": state,
             "sentence": sentence,
             "command": command,
             "alarms": problems(status),
-            "button": None if state == "finished" else "resume" if self.home.paused_s is not None else "pause",
+            "button": None if state == "finished" else action,
             "loss": status.loss,
             "tiles": [
                 ("round", f"{status.round:,}", f"of {status.rounds or '?'}{describe_epoch(status.epoch)}"),
