@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import faulthandler
 import gc
 import json
 import os
@@ -11,15 +10,14 @@ import re
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from multiprocessing import get_context, parent_process
+from multiprocessing import get_context
 from pathlib import Path
 from statistics import median
 from typing import Any, TypeVar
@@ -45,7 +43,6 @@ PEER = (sys.executable, "-c", "from peer.cli.main import main; main()")
 BOOTSTRAP = 0
 """Index of the bootstrap node's emulated host; the peers use the following hosts."""
 
-CALL_TIMEOUT_S = 300.0
 STARTUP_TIMEOUT_S = 900.0
 POLL_S = 0.2
 _ADDRESS = re.compile(r"--bootstrap (/\S+)")
@@ -166,44 +163,6 @@ def run_in_process(function: Callable[..., T], *args: object) -> T:
     """Call a function in a new process and return its result."""
     with ProcessPoolExecutor(1, get_context("spawn")) as pool:
         return pool.submit(function, *args).result()
-
-
-class Worker:
-    """An object in a separate process, where its methods are called one at a time."""
-
-    def __init__(self, build: Callable[..., Any], *args: object) -> None:
-        self._pool = ProcessPoolExecutor(1, get_context("spawn"), _build, (build, args))
-
-    def submit(self, method: str, *args: object) -> Future[Any]:
-        """Start a method call and return its future."""
-        return self._pool.submit(_call, method, args)
-
-    def call(self, method: str, *args: object) -> Any:
-        """Call a method and return its result."""
-        return self.submit(method, *args).result()
-
-    def close(self) -> None:
-        """Call the object's `close` and stop the process."""
-        self.call("close")
-        self._pool.shutdown()
-
-
-_object: Any = None
-
-
-def _build(build: Callable[..., Any], args: tuple[object, ...]) -> None:
-    global _object
-    parent: Any = parent_process()
-    threading.Thread(target=lambda: (parent.join(), os._exit(1)), daemon=True).start()  # even after SIGKILL
-    _object = build(*args)
-
-
-def _call(method: str, args: tuple[object, ...]) -> Any:
-    faulthandler.dump_traceback_later(CALL_TIMEOUT_S, exit=True)
-    try:
-        return getattr(_object, method)(*args)
-    finally:
-        faulthandler.cancel_dump_traceback_later()
 
 
 class ResourceMeter:
@@ -373,27 +332,3 @@ def padded_steps(step_s: float) -> AbstractContextManager[object]:
 def unix_s(event: EventRecord) -> float:
     """Return the Unix time of an event."""
     return datetime.fromisoformat(event["time"]).timestamp()
-
-
-def training_totals(peers: Sequence[EmulatedPeer], skip: int = 1) -> dict[str, Any]:
-    """Sum the peers' statistics, skipping the rounds before bandwidth is known. Sizes are per round."""
-    rounds, exchanges, sent_bytes, received_bytes = list[EventRecord](), list[EventRecord](), 0, 0
-    for peer in peers:
-        every = peer.events_of("round")
-        before, last = every[skip - 1], every[-1]
-        rounds += every[skip:]
-        exchanges += [one for one in peer.events_of("exchange") if before["time"] < one["time"] <= last["time"]]
-        sent_bytes += last["bytes_sent"] - before["bytes_sent"]
-        received_bytes += last["bytes_received"] - before["bytes_received"]
-    seconds = sum(one["seconds"] for one in rounds)
-    return {
-        "rounds": len(rounds),
-        "steps": sum(one["steps"] for one in rounds),
-        "steps_per_s": sum(one["steps"] for one in rounds) / seconds,
-        "round_s": seconds / len(rounds),
-        "waiting_share": sum(one["stall_s"] for one in rounds) / seconds,
-        "exchanges": len(exchanges) / len(rounds) or None,
-        "sent_mb": sent_bytes / len(rounds) / 1e6,
-        "received_mb": received_bytes / len(rounds) / 1e6,
-        "slices": sum(one["slices"] for one in exchanges) / len(rounds) or None,
-    }

@@ -10,11 +10,14 @@ from __future__ import annotations
 
 import gzip
 import json
+import logging
 import math
+import multiprocessing
 import signal
 import subprocess
 import sys
 import time
+import warnings
 from argparse import ArgumentParser, Namespace
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -30,7 +33,6 @@ import torch
 from torch import Tensor, nn
 
 import peer
-from benchmarks.diloco_baseline import start_dht
 from benchmarks.harness import BenchmarkError, Report, alternate, log, run_benchmark
 from tests.wan import Line, Lines, Wan
 
@@ -107,6 +109,24 @@ def hivemind_optimizer(task: Task, dht: Any, job: Namespace) -> Any:
         state_averaging_compression=compression,
         averager_opts={"request_timeout": 0.8 * wait_s, "target_group_size": job.peers},
         tracker_opts={"min_refresh_period": 0.25, "default_refresh_period": 1.0},
+    )
+
+
+def start_dht(host: str, bootstraps: list[str]) -> Any:
+    """Start a node of hivemind's DHT at an IPv4 address."""
+    warnings.simplefilter("ignore")
+    multiprocessing.set_start_method("fork", force=True)  # required by hivemind's processes
+    import hivemind
+
+    logging.getLogger("hivemind").setLevel(logging.ERROR)
+    return hivemind.DHT(
+        initial_peers=bootstraps,
+        start=True,
+        host_maddrs=[f"/ip4/{host}/tcp/0"],
+        nat_port_map=False,
+        auto_nat=False,
+        use_relay=False,
+        startup_timeout=60,
     )
 
 

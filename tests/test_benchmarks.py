@@ -20,32 +20,7 @@ from tests.support.process_swarm import DEADLINE_S
 from tests.wan.nat_topology import missing_requirement
 
 ROOT = Path(__file__).parents[1]
-COMMANDS = (
-    "ablation",
-    "auxiliary",
-    "data",
-    "exchange",
-    "finetune",
-    "fuzz",
-    "host_memory",
-    "join_loss",
-    "library",
-    "memory",
-    "poison",
-    "reach",
-    "rehearsal",
-    "scale",
-    "small_file",
-    "soak",
-    "stall",
-    "state",
-    "step",
-    "storm",
-    "time_to_loss",
-    "train",
-    "unequal",
-    "upload",
-)
+COMMANDS = sorted({path.stem for path in (ROOT / "benchmarks").glob("*.py")} - {"__init__", "harness"})
 
 
 def run(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
