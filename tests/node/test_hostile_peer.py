@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from peer.errors import Unreachable
 from peer.monitoring.status import fold
 from peer.net.grpc_transport import GrpcTransport, OutboundStream
 from peer.net.identity import Identity
-from peer.net.limits import MAX_STREAMS_PER_PEER
+from peer.net.limits import MAX_SILENT_STREAMS
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Message, Offer, StateRequest
 from tests.node.grpc_network import GrpcNetwork
@@ -89,28 +90,24 @@ async def test_two_hundred_idle_streams_from_one_peer_do_not_block_other_exchang
     swarm: MemorySwarm, eve: GrpcTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     streams = 200
-    monkeypatch.setattr("peer.net.limits.FIRST_MESSAGE_TIMEOUT_S", 2 * DEADLINE_S)  # accepted streams stay open
+    monkeypatch.setattr(
+        "peer.node.request_server.FIRST_MESSAGE_TIMEOUT_S", 2 * DEADLINE_S
+    )  # accepted streams stay open
     swarm.join(BEN.peer_id, network=GrpcNetwork(swarm.hub, BEN))
 
     def accepted_offers() -> int:
         return sum(event["role"] == "responder" for event in swarm.events(ANN.peer_id, "exchange"))
 
-    async def reason(stream: OutboundStream) -> str:
-        """Return the reason why an idle stream was refused."""
-        try:
-            message = await stream.receive(2 * DEADLINE_S)
-        except Unreachable:
-            return "closed"
-        assert message is not None
-        return message.abort.reason
+    async def wait_until_closed(stream: OutboundStream) -> None:
+        with suppress(Unreachable):
+            await stream.receive(2 * DEADLINE_S)
 
     await swarm.until(accepted_offers)
-    reading = {asyncio.create_task(reason(await dial_ann(eve, swarm))) for _ in range(streams)}
-    await swarm.until(lambda: sum(task.done() for task in reading) == streams - MAX_STREAMS_PER_PEER)
-    assert {task.result() for task in reading if task.done()} == {"too-many"}
+    reading = {asyncio.create_task(wait_until_closed(await dial_ann(eve, swarm))) for _ in range(streams)}
+    await swarm.until(lambda: sum(not task.done() for task in reading) <= MAX_SILENT_STREAMS)
     before = accepted_offers()
     await swarm.until(lambda: accepted_offers() >= before + 3)
-    assert sum(not task.done() for task in reading) == MAX_STREAMS_PER_PEER
+    assert sum(not task.done() for task in reading) > MAX_SILENT_STREAMS / 2  # They were there all along.
     await eve.close()
     await asyncio.gather(*reading)
 

@@ -22,7 +22,7 @@ from peer.net.wire.peer_pb2 import Message
 from peer.system.cpu import release_freed_memory
 from tests.node.grpc_network import GrpcNetwork
 from tests.support.forwarding_stream import ForwardingStream
-from tests.support.memory_swarm import MemorySwarm, real_time_run
+from tests.support.memory_swarm import DEADLINE_S, MemorySwarm, real_time_run
 
 EXCHANGES = 640
 """Enough for a leak to exceed the allocator's own growth, which takes about 400 exchanges and up to 30 MB."""
@@ -89,16 +89,18 @@ async def test_completed_and_failed_exchanges_leak_no_resources(tmp_path: Path) 
         swarm.join(identity.peer_id, network=BreakingNetwork(swarm.hub, identity))
     await swarm.until(lambda: all(swarm.events(name, "exchange") for name in swarm.peers))
     averager, addresses = swarm.node(ann.peer_id).averager, swarm.peers[ben.peer_id].network.addresses
+    partner = Member(swarm.run.run_id, ben.peer_id, addresses, 0, 0, 0.0)
     samples = []
     for number in range(EXCHANGES):
-        await averager.offer(Member(swarm.run.run_id, ben.peer_id, addresses, 0, 0, 0.0))
+        await averager.offer(partner)
+        async with asyncio.timeout(DEADLINE_S):  # Some offers are declined.
+            while min(averager.counts.exchanges, averager.counts.failed) < number / 3:
+                await averager.offer(partner)
         if number % 32 == 0:
             # The simulated DHT keeps every record, which would count as a leak in proportion to the test's duration.
             swarm.hub.signed = dict(list(swarm.hub.signed.items())[-8:])
             samples.append(resources(tmp_path))
-    counts = averager.counts
     await swarm.stop()
-    assert min(counts.exchanges, counts.failed) > EXCHANGES / 3
 
     quarter = len(samples) // 4
     middle, late = lowest(samples[quarter : 2 * quarter]), lowest(samples[-quarter:])
