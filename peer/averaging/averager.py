@@ -27,7 +27,7 @@ from peer.averaging.delta import SlicedModel
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.divergence import estimate_divergence
 from peer.averaging.exchange import LEAVING, Exchange
-from peer.averaging.exchange_driver import INTERNAL_ERROR, ExchangeDriver
+from peer.averaging.exchange_driver import INTERNAL_ERROR, ROUND_TRIPS, ExchangeDriver
 from peer.averaging.matchmaker import Matchmaker
 from peer.averaging.negotiation import (
     EXCHANGE_ID_BYTES,
@@ -77,11 +77,7 @@ CPU_SHARE = 0.1
 """Maximum fraction of the time that a peer without a GPU spends on encoding, which competes with training."""
 
 IDLE_TIMEOUT_S = 5.0
-ROUND_TRIPS = 8
-"""Number of round-trip times (RTT) added to the receive timeout.
-
-The timeout is `IDLE_TIMEOUT_S` + `ROUND_TRIPS` × RTT + 2 × the compute time announced by the slower peer.
-"""
+"""The receive timeout is this time + `ROUND_TRIPS` × RTT + 2 × the compute time announced by the slower peer."""
 
 MIN_WAIT_S = 0.02
 RETRY_S = 0.25

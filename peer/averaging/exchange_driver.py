@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from peer.averaging.protocol import MAX_FRAME_BYTES, ExchangeProtocol
+from peer.averaging.protocol import MAX_FRAME_BYTES, ExchangeProtocol, ExchangeState
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.net.base import Stream, cancel_tasks
 from peer.replica.weights_view import WeightsView
@@ -17,6 +17,9 @@ from peer.system import runtime
 
 LAST_MESSAGE_S = 0.5
 """Time for which an Abort message may delay the end of an exchange, in seconds."""
+
+ROUND_TRIPS = 8
+"""Number of round-trip times (RTT) for which a partner may be silent, because TCP backs off after each lost packet."""
 
 MAX_EXCHANGE_S = 1200.0
 MIN_BITS_PER_S = 250e3
@@ -46,7 +49,8 @@ class ExchangeDriver:
         protocol: The state machine.
         stream: The stream on which the offer was accepted.
         view: Access to this peer's weights.
-        idle_timeout_s: Maximum time to wait for the partner to make progress.
+        idle_timeout_s: Maximum time to wait for the partner to make progress. The responder has not timed an offer on
+            this connection, so it raises the timeout to `ROUND_TRIPS` times its wait for the first message.
         bits_per_s: This peer's allowance, which determines the size of the frames.
 
     Attributes:
@@ -61,6 +65,7 @@ class ExchangeDriver:
         self._stream = stream
         self._view = view
         self._idle_timeout_s = idle_timeout_s
+        self._knows_rtt = protocol.state is ExchangeState.INITIATING
         self._max_frame_bytes = min(MAX_FRAME_BYTES, int(FRAME_S * bits_per_s / 8))
         self._size_bytes = sum(protocol.layout.leg_bytes)
         self._max_s = max(MAX_EXCHANGE_S, 8 * self._size_bytes / MIN_BITS_PER_S)
@@ -127,11 +132,15 @@ class ExchangeDriver:
         min_bytes = max(1, min(MIN_PROGRESS_BYTES, int(MIN_PROGRESS * self._size_bytes)))
         enough_bytes = protocol.received_bytes + protocol.acked_bytes + min_bytes
         legs = protocol.legs
+        began_s = runtime.monotonic()
         async with asyncio.timeout(self._idle_timeout_s):
             while protocol.received_bytes + protocol.acked_bytes < enough_bytes:
                 message = await self._stream.receive(self._max_s)
                 if message is None:
                     raise Unreachable("the partner closed the stream")
+                if not self._knows_rtt:
+                    self._knows_rtt = True
+                    self._idle_timeout_s = max(self._idle_timeout_s, ROUND_TRIPS * (runtime.monotonic() - began_s))
                 protocol.receive(message, runtime.monotonic())
                 self._wake_sender.set()
                 if protocol.ended or protocol.legs > legs:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
@@ -203,6 +204,23 @@ async def test_long_local_computation_does_not_trigger_the_idle_timeout() -> Non
         await end(initiator, responder)
         assert runtime.monotonic() > 4.0
         assert initiator.ending == responder.ending == (ExchangeState.APPLIED, "")
+
+
+@pytest.mark.parametrize(("rtt_s", "silence_s", "reason"), [(0.5, 3.0, ""), (0.5, 5.0, "silent"), (0.0, 3.0, "silent")])
+async def test_a_responder_waits_for_some_round_trips_of_this_connection(
+    rtt_s: float, silence_s: float, reason: str
+) -> None:
+    delays_s = {0: rtt_s, 20: silence_s}
+    received = itertools.count()
+
+    async def delay(stream: FaultyStream, message: Message, sending: bool) -> Message:
+        if not sending:
+            await asyncio.sleep(delays_s.get(next(received), 0.0))
+        return message
+
+    async with pair(responder_fault=delay, responder_silence_s=1.0) as (initiator, responder):
+        await end(initiator, responder)
+        assert responder.ending[1] == reason
 
 
 @pytest.mark.parametrize("number", [0, 3])
