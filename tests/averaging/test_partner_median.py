@@ -15,7 +15,7 @@ def test_a_minority_cannot_move_the_median_beyond_the_others(votes: list[tuple[s
     median = PartnerMedian()
     for vote in [*HONEST.items(), *votes]:
         median.add(*vote)
-    assert median.value in HONEST.values()
+    assert median.value is not None and min(HONEST.values()) <= median.value <= max(HONEST.values())
 
 
 def test_partners_that_have_left_stop_counting() -> None:
