@@ -14,7 +14,7 @@ import click
 
 from peer.errors import ConfigError
 from peer.events import EventRecord
-from peer.lm.daemon.config import MODEL, REMEMBERED, Config, forget_options, options_to_remember, reused_options
+from peer.lm.daemon.config import MODEL, REMEMBERED, Config, options_to_remember, reused_options
 from peer.monitoring.wording import STATE_SOURCES
 from peer.system.cpu import use_one_arena
 from peer.system.home import HOME, Home
@@ -36,15 +36,15 @@ logger = logging.getLogger("peer")
 
 
 def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
-    """Load the daemon's settings after removing the options named by --forget.
+    """Load the daemon's settings, without the saved options that --forget names.
 
     Returns:
         The settings, and a message that lists the options reused from previous invocations. The message is empty if no
         options are reused.
     """
-    flags, home = dict(flags), Home(flags["home"] or HOME)
-    if names := [name.replace("-", "_") for name in flags.pop("forget")]:
-        forget_options(home, REMEMBERED if "all" in names else names, flags["data"])
+    home = Home(flags["home"] or HOME)
+    names = tuple(name.replace("-", "_") for name in flags["forget"])
+    flags = flags | {"forget": REMEMBERED if "all" in names else names}
     words = []
     for key, value in reused_options(home, flags).items():
         name = key.replace("_", "-")

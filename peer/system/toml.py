@@ -53,7 +53,7 @@ def read(path: Path) -> str:
     if len(raw) > LIMIT_BYTES:
         raise ConfigError(f"'{path}' is larger than {LIMIT_BYTES >> 20} MiB; expected a TOML file")
     try:
-        return raw.decode()
+        return raw.decode("utf-8-sig")  # Some editors on Windows write a byte order mark.
     except UnicodeDecodeError as error:
         raise ConfigError(f"'{path}' is not UTF-8 text; expected a TOML file") from error
 

@@ -72,6 +72,7 @@ class Config(SwarmConfig):
         web: Whether to serve the dashboard.
         log: Experiment trackers to log to. Each entry is "tensorboard", "wandb" or "wandb:PROJECT".
         json: Whether to print events as JSON.
+        forget: The saved options that this start ignores, and then removes from config.toml.
     """
 
     yield_gpu: bool = True
@@ -92,8 +93,9 @@ class Config(SwarmConfig):
     compile: bool | None = None
     metrics: Annotated[tuple[str, int], BeforeValidator(toml.from_text(parse_listen))] | None = None
     web: bool = False
-    log: tuple[Annotated[str, AfterValidator(_TRACKER)], ...] = ()
+    log: Annotated[tuple[Annotated[str, AfterValidator(_TRACKER)], ...], BeforeValidator(toml.as_tuple)] = ()
     json: bool = False
+    forget: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, values: Mapping[str, Any]) -> Self:
@@ -122,7 +124,7 @@ class Config(SwarmConfig):
         given = _given(flags)
         values = {"home": HOME, **(defaults or {})}
         home = Home(cls.of({"home": given.get("home", values["home"])}).home)
-        written = _applicable(_read(home.config), given)
+        written = _applicable(_read(home.config, given.get("forget", ())), given)
         if not {"run", "model"} & {*written, *given} and os.path.exists(home.manifest):
             values["run"] = home.manifest
         values |= {**written, **given, "home": home.path}
@@ -175,18 +177,21 @@ class RunInputs:
 
 def reused_options(home: Home, flags: Mapping[str, Any]) -> dict[str, Any]:
     """Return the remembered options that the command line does not override."""
-    written = _applicable(_read(home.config), _given(flags))
+    written = _applicable(_read(home.config, flags.get("forget", ())), _given(flags))
     return {name: written[name] for name in REMEMBERED if name in written}
 
 
 def options_to_remember(config: Config, flags: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of the command line that are saved for the next start, with absolute paths."""
+    """Return the options of the command line that are saved for the next start, with absolute paths.
+
+    The options to forget are None.
+    """
     given = _given(flags)
     if "data" in given:
         given["data"] = [source.absolute(each) for each in config.data]
     if {"bootstrap", "link"} & given.keys():
         given["bootstrap"] = list(config.bootstrap)
-    return {name: given[name] for name in REMEMBERED if name in given}
+    return dict.fromkeys(config.forget) | {name: given[name] for name in REMEMBERED if name in given}
 
 
 def write_options(home: Home, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -211,21 +216,8 @@ def write_options(home: Home, options: Mapping[str, Any]) -> dict[str, Any]:
             document[name] = value
     if document.unwrap() != previous:
         with home.checked_access():
-            files.write_atomically(home.config, document.as_string().encode())
+            files.write_atomically(home.config.resolve(), document.as_string().encode())
     return {name: previous.get(name) for name in options}
-
-
-def forget_options(home: Home, names: Collection[str], data: Collection[str]) -> None:
-    """Remove remembered options.
-
-    If `names` includes "data", the saved fingerprints of the data sources are also removed, so that modified files are
-    accepted.
-    """
-    write_options(home, dict.fromkeys(names))
-    inputs = RunInputs.load(home)
-    paths = {each.location for each in source.parse(data) if "data" in names}
-    fingerprints = {path: value for path, value in inputs.fingerprints.items() if path not in paths}
-    RunInputs(fingerprints, inputs.request).save(home)
 
 
 def _applicable(written: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
@@ -242,17 +234,19 @@ def _given(flags: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in flags.items() if value is not None and value != ()}
 
 
-def _read(path: Path) -> dict[str, Any]:
-    """Read a config.toml file if it exists. Relative paths are resolved against the file's folder."""
+def _read(path: Path, ignored: Collection[str]) -> dict[str, Any]:
+    """Read a config.toml file if it exists, except for some keys. Relative paths start at the file's folder."""
     # Unlike `Path.exists`, `os.path.exists` does not raise an exception if the folder is inaccessible.
     if not os.path.exists(path):
         return {}
     try:
-        values = toml.parse(toml.read(path))
-        if "home" in values:
-            raise ConfigError("home cannot be set in config.toml; use --home")
+        values = {key: value for key, value in toml.parse(toml.read(path)).items() if key not in ignored}
+        for key in {"home", "forget"} & values.keys():
+            raise ConfigError(f"{key} cannot be set in config.toml; use --{key}")
         config = Config.of(values)
     except ConfigError as error:
         raise ConfigError(f"'{path}': {error}") from error
+    if "data" in values:
+        values["data"] = [source.absolute(each, path.parent) for each in config.data]
     local = [key for key in ("run", "init") if key in values and not hub.is_on_hub(values[key])]
     return values | {key: path.parent / getattr(config, key) for key in local}

@@ -59,11 +59,14 @@ def open_run(
             run, paths = _resolve_run(config, home, Path(folder))
             run = run.with_secret_of(config.link)
             stack.enter_context(home.lock(run.run_id, run.accept_invitation(config.link, home).peer_id))
-            fingerprints = saved.fingerprints | _check_unchanged(paths, run, saved, home)
+            expected = RunInputs() if "data" in config.forget and config.data else saved
+            fingerprints = saved.fingerprints | _check_unchanged(paths, run, expected, home)
             request = saved.request if config.run == home.manifest else _hash_request(config)
             # Save the settings first, so that the options and data of a stored run are always recorded.
             RunInputs(fingerprints, request).save(home)
             previous_options = write_options(home, options)
+            if config.link and (dropped := _dropped_addresses(previous_options, config)):
+                logger.info("the link's addresses replace these in config.toml: %s", " ".join(dropped))
             run.store(home)
             home.link_attempt.unlink(missing_ok=True)
         try:
@@ -88,6 +91,13 @@ def open_run(
                     saved.save(home)
                     write_options(home, previous_options)
             raise
+
+
+def _dropped_addresses(previous_options: Mapping[str, Any], config: Config) -> list[str]:
+    previous = previous_options.get("bootstrap") or []
+    return [
+        str(each) for each in (previous if isinstance(previous, list) else [previous]) if each not in config.bootstrap
+    ]
 
 
 def requested_run(config: Config) -> Manifest:

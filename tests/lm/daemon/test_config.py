@@ -58,7 +58,7 @@ def test_file_supports_every_setting_except_the_home(tmp_path: Path) -> None:
         model="gpt-nano",
         inner="lordo",
         bootstrap=(ONE, TWO),
-        data=("book.txt",),
+        data=(str(tmp_path / "book.txt"),),
         rounds=7,
         device="cuda:1",
         port=7702,
@@ -73,7 +73,7 @@ def test_file_supports_every_setting_except_the_home(tmp_path: Path) -> None:
 
 
 def test_data_may_be_one_source_or_several(tmp_path: Path) -> None:
-    assert load(tmp_path, 'data = ["a", "b@2"]').data == ("a", "b@2")
+    assert load(tmp_path, 'data = ["a", "b@2"]').data == (f"{tmp_path}/a", f"{tmp_path}/b@2")
     assert load(tmp_path, 'data = "a"', data=("c", "d")).data == ("c", "d")
     with pytest.raises(ConfigError, match="data 'a@0' has an invalid weight 0"):
         load(tmp_path, "", data=("a@0",))

@@ -9,6 +9,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import tomllib
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from click.testing import CliRunner
 
 import peer
 from peer.cli import run as run_commands
-from peer.errors import ConfigError, Unreachable
+from peer.errors import ConfigError, PeerError, Unreachable
 from peer.lm.daemon.config import Config
 from peer.lm.daemon.run_data import MissingData, pin_files, select_data, with_validation_data
 from peer.lm.export.model_folder import write_hf_folder
@@ -140,6 +141,29 @@ def test_options_are_saved_in_the_config_file_which_the_user_may_edit() -> None:
     assert config.hours == Config.of({"hours": "23:00-07:00"}).hours
     assert start("ann", "--forget all")[0].hours is None
     assert file.read_text().strip() == "web = true  # my note"
+
+
+def test_a_refused_start_forgets_nothing() -> None:
+    _, run = start("ann", "--run t.toml --hours 22:00-07:00 --quota 5GB")
+    saved = Path("ann/config.toml").read_text()
+    with pytest.raises(ConfigError, match="not a rate"):
+        start("ann", "--forget all --max-upload bad")
+    with Home("ann").lock(run.run_id, "other"), pytest.raises(PeerError, match="in use"):
+        start("ann", "--forget quota")
+    with pytest.raises(ConfigError, match="no such device"):
+        start("ann", "--forget quota", ConfigError("no such device"))
+    assert tomllib.loads(Path("ann/config.toml").read_text()) == tomllib.loads(saved)
+
+
+def test_a_config_file_may_be_a_link_have_a_byte_order_mark_and_name_data_beside_it() -> None:
+    start("ann", "--run t.toml")
+    shutil.copy("code.txt", "ann/mine.txt")
+    Path("shared.toml").write_text('\ufeffdata = "mine.txt"\nlog = "tensorboard"\nhours = "never"\n')
+    Path("ann/config.toml").unlink(missing_ok=True)
+    Path("ann/config.toml").symlink_to(Path("shared.toml").absolute())
+    config, _ = start("ann", "--forget hours --port 7")
+    assert (config.data, config.log) == ((str(Path("ann/mine.txt").absolute()),), ("tensorboard",))
+    assert tomllib.loads(Path("shared.toml").read_text()) == {"data": "mine.txt", "log": "tensorboard", "port": "7"}
 
 
 def test_a_volunteer_whose_link_has_failed_does_not_start_the_default_run(monkeypatch: pytest.MonkeyPatch) -> None:
