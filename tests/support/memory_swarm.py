@@ -1,9 +1,10 @@
 """Whole peers in one process, on the in-memory network. This is how tests build virtual peers:
 
-    swarm = MemorySwarm(tmp_path, run)
+    swarm = MemorySwarm(tmp_path, tiny_run())
     swarm.join("ann")  # the daemon of `peer join`, as a `DaemonPeer`
-    Script(swarm, "ben")  # a training script that uses the library
-    await swarm.until(lambda: swarm.events("ben", "exchange"))
+    await swarm.until(lambda: swarm.events("ann", "round"))
+
+For a run of the library, `Script(swarm, "ann")` starts a training script instead.
 
 In a test that is marked `virtual`, each peer is a `VirtualProcess`. Sockets and GPUs need the real clock, on which only
 daemons run, and on which a step takes milliseconds. For real processes, see `tests.support.process_swarm`.

@@ -14,8 +14,8 @@ from peer.replica.state import Tensors
 _IN_LAYER = re.compile(r"(?:.*\.)?\d+\..+\.")
 
 
-def adamw(weights: Tensors, inner: InnerConfig, seed: int = 0) -> torch.optim.Optimizer:
-    """Return a `torch.optim.AdamW` optimizer with three parameter groups.
+def parameter_groups(weights: Tensors, inner: InnerConfig) -> list[dict[str, Any]]:
+    """Return three parameter groups with the learning rates and weight decays of a manifest.
 
     The first group contains the weight matrices of the layers, the second contains the embeddings and output heads, and
     the third contains all parameters with fewer than two dimensions. Weight decay is not applied to the third group.
@@ -23,13 +23,17 @@ def adamw(weights: Tensors, inner: InnerConfig, seed: int = 0) -> torch.optim.Op
     vectors = [weight for weight in weights.values() if weight.ndim < 2]
     embeddings = [weight for name, weight in weights.items() if weight.ndim >= 2 and not _IN_LAYER.match(name)]
     matrices = [weight for name, weight in weights.items() if weight.ndim >= 2 and _IN_LAYER.match(name)]
-    groups: list[dict[str, Any]] = [
+    return [
         {"params": matrices, "weight_decay": inner.weight_decay},
         {"params": embeddings, "weight_decay": inner.weight_decay, "lr": inner.lr * (inner.embedding_lr_scale or 1.0)},
         {"params": vectors, "weight_decay": 0.0, "lr": inner.lr * (inner.vector_lr_scale or 1.0)},
     ]
+
+
+def adamw(weights: Tensors, inner: InnerConfig, seed: int = 0) -> torch.optim.Optimizer:
+    """Return a `torch.optim.AdamW` optimizer for the `parameter_groups`."""
     return torch.optim.AdamW(
-        groups,
+        parameter_groups(weights, inner),
         lr=inner.lr,
         betas=(inner.beta1, inner.beta2),
         eps=inner.epsilon,
