@@ -111,6 +111,7 @@ def test_the_fast_seeds_cover_every_kind_of_fault() -> None:
     assert {type(fault) for seed in FAST_SEEDS for fault in generate(seed).faults} == {*KINDS, LostDisk, RobustExport}
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_event_log_in_any_process() -> None:
     seed = max(FAST_SEEDS, key=lambda seed: len({type(fault) for fault in generate(seed).faults}))
     here = digest(run_history(generate(seed)))

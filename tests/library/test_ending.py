@@ -142,6 +142,7 @@ async def test_a_loop_that_ends_early_does_not_take_a_pause_for_the_end_of_the_r
     assert (distance(ann, ben) < 0.05) == expected
 
 
+@pytest.mark.slow
 async def test_peers_that_are_paused_until_the_others_are_gone_do_not_confirm_each_other(tmp_path: Path) -> None:
     _, (*day, dan, eve) = start(tmp_path, "ann ben cat dan eve")
     await eve.reach(12)

@@ -36,6 +36,7 @@ def friend(swarm: MemorySwarm, name: str, classes: list[int]) -> Script:
     return script
 
 
+@pytest.mark.slow
 @pytest.mark.virtual
 @pytest.mark.parametrize("non_iid", [False, True])
 async def test_friends_with_different_classes_are_told_about_non_iid(tmp_path: Path, non_iid: bool) -> None:

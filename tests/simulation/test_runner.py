@@ -156,6 +156,7 @@ def test_moved_files_do_not_invalidate_a_simulation(folder: Path) -> None:
     assert plan([replace(experiment, links=links, run=run)], folder / "out", CPU)[0].file == before.file
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sweeps", [18, 36])
 def test_peers_upload_the_requested_sweeps(sweeps: float) -> None:
     experiment = make_experiment("peerloom", 64, "modulo", peers=3, sweeps=sweeps)

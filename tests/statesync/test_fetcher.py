@@ -148,6 +148,7 @@ async def test_only_the_holders_of_the_swarms_model_are_asked(hub: MemoryHub, tm
     assert "?" not in blocks_by_donor(found.state, *honest)
 
 
+@pytest.mark.slow
 async def test_twenty_joiners_spread_over_the_donors(hub: MemoryHub, tmp_path: Path) -> None:
     donors = await start_trained(hub, RUN, **{f"donor{number}": 12 for number in range(6)})
     readers = Counter[str]()

@@ -288,6 +288,7 @@ HEADERS = st.fixed_dictionaries(
 FACTORS = st.sampled_from([0.0, 1.0]) | st.floats(-2, 2) | st.floats(width=32)
 
 
+@pytest.mark.slow
 @given(RECORDS, HEADERS, st.tuples(FACTORS, FACTORS, FACTORS), st.integers(2, 4), st.booleans())
 def test_one_peer_with_arbitrary_claims_and_weights_does_not_change_the_result(
     record: dict[str, Any], header: dict[str, Any], factors: tuple[float, float, float], peers: int, measure: bool
