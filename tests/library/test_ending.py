@@ -109,6 +109,7 @@ async def test_serving_on_all_peers_repairs_a_run_whose_end_one_of_them_has_miss
     await assert_one_model(ann, ben)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [RUN, NON_IID], ids=["iid", "non-iid"])
 @pytest.mark.parametrize("paused_round", [3, 14])
 async def test_a_peer_that_is_paused_over_the_end_takes_the_served_model(
@@ -196,6 +197,7 @@ async def test_a_peer_whose_partner_has_said_goodbye_ends_with_the_model_of_the_
     assert not await Script(swarm, "ben").result  # Ben trains a second model, and knows it.
 
 
+@pytest.mark.slow
 async def test_peers_that_crash_one_after_another_are_forgotten(tmp_path: Path) -> None:
     _, (ann, ben, *others) = start(tmp_path, "ann ben cat dan", replace(RUN, rounds=12, round_seconds=25))
     for script, round in zip(others, (1, 7), strict=True):
@@ -204,6 +206,7 @@ async def test_peers_that_crash_one_after_another_are_forgotten(tmp_path: Path) 
     await assert_one_model(ann, ben)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cut_off", "expected"), [("dan", [True, True, True, False]), ("cat dan", [False] * 4)])
 async def test_only_the_majority_of_a_partition_succeeds(tmp_path: Path, cut_off: str, expected: list[bool]) -> None:
     swarm, scripts = start(tmp_path, "ann ben cat dan", replace(RUN, rounds=24))

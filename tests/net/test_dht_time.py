@@ -104,6 +104,7 @@ def machine_clock(ahead_s: float) -> DhtClock:
     return DhtClock(lambda: time.time() + ahead_s)
 
 
+@pytest.mark.slow
 async def test_nodes_find_each_other_despite_clock_skew(start: StartNode) -> None:
     first = await start("first")
     clocks = [machine_clock(ahead_s) for ahead_s in (2.0, -60.0, 60.0, -DAY_S, DAY_S)]

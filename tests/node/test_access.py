@@ -93,6 +93,7 @@ async def test_no_request_is_answered_without_the_callers_own_ticket(tmp_path: P
     await swarm.stop()
 
 
+@pytest.mark.slow
 async def test_strangers_with_the_definition_are_not_members_even_if_they_are_most_peers(tmp_path: Path) -> None:
     swarm = OrganizedSwarm(tmp_path)
     strangers = ("eve", "fay", "gus")

@@ -158,6 +158,7 @@ async def test_repeatedly_diverging_peer_exits_with_an_error_and_an_intact_check
     assert all_finite(saved_state(swarm, "ann").weights)
 
 
+@pytest.mark.slow
 async def test_bad_data_raises_an_alarm_and_a_restored_copy_beats_the_degraded_model(swarm: MemorySwarm) -> None:
     await swarm.join("ann", rounds=15)
     shutil.copytree(swarm.folder / "ann" / "checkpoints", swarm.folder / "ben" / "checkpoints")
@@ -179,6 +180,7 @@ def memorizing_run(folder: Path) -> Manifest:
     return replace(RUN, config=RUN.config | {"n_embd": 32}, shards=1, data=data, inner_steps=10)
 
 
+@pytest.mark.slow
 async def test_overfitting_raises_an_alarm_and_the_best_weights_are_kept(swarm: MemorySwarm) -> None:
     swarm.run = memorizing_run(swarm.folder)
     swarm.join("ann")
@@ -220,6 +222,7 @@ async def test_late_joiner_learns_from_a_serving_peer_that_the_run_is_finished(s
     assert all(weight.equal(final.weights[name]) for name, weight in saved_state(swarm, "cat").weights.items())
 
 
+@pytest.mark.slow
 async def test_a_rollback_reaches_a_training_peer_and_one_that_was_offline(swarm: MemorySwarm) -> None:
     home = Home(swarm.folder / "ann")
     run = swarm.run = organizer.create_run(RUN, home.path)
@@ -272,6 +275,7 @@ async def test_slow_joiner_at_a_later_round_adopts_the_model_of_returning_daemon
         assert max(later) < 1.1 * trained
 
 
+@pytest.mark.slow
 async def test_a_daemon_with_an_edited_checkpoint_returns_to_the_round_of_the_others(swarm: MemorySwarm) -> None:
     swarm.run = replace(RUN, inner_steps=None, round_seconds=8.0)
     honest = ("ann", "ben", "cat")

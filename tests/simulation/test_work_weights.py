@@ -42,6 +42,7 @@ def test_no_claim_moves_a_peer_beyond_its_partner(own: float, claim: float) -> N
     assert 0 < ExchangeConfig(max_speed=25).cap_weight(claim) <= 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("equal_weights", [False, True])
 def test_late_lossy_and_concurrent_exchanges_preserve_the_weighted_mean(
     equal_weights: bool, make_swarm: MakeSwarm
