@@ -23,6 +23,7 @@ from peer.net.records.token_count import partner_pull
 from peer.net.wire.peer_pb2 import Offer
 from peer.replica.auxiliary import AuxiliaryReplica
 from peer.replica.replica import Replica
+from peer.system import runtime
 
 MAX_TURNS = 4
 """A partner's offers have low priority until this many other exchanges, or one per two live peers, have completed."""
@@ -36,8 +37,11 @@ FASTER_RATIO = 1.5
 MAX_REPORTS, RECENT_REPORTS = 512, 33
 """Number of members whose accusations an auxiliary peer keeps, and the number whose progress it follows."""
 
-MAX_SERVED_RATIO, RECENT_EXCHANGES = 3.0, 512
-"""Among this many exchanges, an auxiliary peer gives a member at most this multiple of the median member's slices."""
+MAX_SERVED_RATIO, SHARE_PERIOD_S = 3.0, 60.0
+"""In each period, an auxiliary peer gives a member at most one sweep plus this multiple of the median member's slices.
+
+Only the members that it serves in the same period count, so those that have left hold nobody back.
+"""
 
 NO_BUDGET = Refusal("budget", "no bandwidth to spare; retry later")
 CROWDED = Refusal("busy", "the offered slices are in too many other exchanges; retry later")
@@ -126,7 +130,8 @@ class AuxiliaryAdmission(Admission):
         super().__init__(members, replica, stats, exchanges, pacer)
         self._reports = FIFOCache[str, tuple[int, Report]](MAX_REPORTS)  # with the revision of this peer's state
         self._suspects: set[str] = set()
-        self._served: deque[tuple[str, int]] = deque(maxlen=RECENT_EXCHANGES)  # partners and their numbers of slices
+        self._served = Counter[str]()  # slices per partner in the current period
+        self._period_end_s = runtime.monotonic()
 
     def record_offer(self, partner: str, offer: Offer) -> None:
         """Record an offer, and its report if it comes from a member that holds this peer's model."""
@@ -165,7 +170,7 @@ class AuxiliaryAdmission(Admission):
         shareable = exchanges.shareable_slices(pull)
         slices = [index for index in offer.slices if index in shareable]
         if slices := slices[: min(count, exchanges.slice_quota(partner, exchanges.accepted))]:
-            self._served.append((partner, len(slices)))
+            self._served[partner] += len(slices)
         return slices or (BUSY if shareable.intersection(offer.slices) else CROWDED)
 
     def choose_one_bit(self, offer: Offer) -> bool:
@@ -183,7 +188,8 @@ class AuxiliaryAdmission(Admission):
 
     def _is_greedy(self, partner: str) -> bool:
         """Return whether a partner has had far more than its share, which would give it too much influence."""
-        served = Counter[str]()
-        for name, slices in self._served:
-            served[name] += slices
+        served = self._served
+        if (now_s := runtime.monotonic()) >= self._period_end_s:
+            self._period_end_s = now_s + SHARE_PERIOD_S
+            served.clear()
         return len(served) > 2 and served[partner] > MAX_SERVED_RATIO * median_low(served.values()) + self._pacer.slices

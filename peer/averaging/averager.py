@@ -18,6 +18,7 @@ import random
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from statistics import fmean
 
 from cachetools import FIFOCache
 
@@ -52,6 +53,7 @@ from peer.net.records.summary import StateSummary
 from peer.net.records.token_count import partner_pull
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Abort, Answer, Inquiry, Message, Offer
+from peer.replica.auxiliary import auxiliary_weight
 from peer.replica.replica import Replica
 from peer.replica.state import shapes_of
 from peer.replica.weights_view import WeightsView
@@ -78,6 +80,9 @@ CPU_SHARE = 0.1
 
 IDLE_TIMEOUT_S = 5.0
 """The receive timeout is this time + `ROUND_TRIPS` × RTT + 2 × the compute time announced by the slower peer."""
+
+AUXILIARY_WEIGHT_SLACK = 2.0
+"""Factor by which an auxiliary peer may outweigh a member's estimate, since they read records at different times."""
 
 MIN_WAIT_S = 0.02
 RETRY_S = 0.25
@@ -398,9 +403,7 @@ class Averager:
 
     def _begin(self, exchange: Exchange, answer: Answer, own_weight: float, claimed_weight: float) -> None:
         """Start the protocol of an accepted exchange."""
-        # The weight of an auxiliary peer is not a claim about its speed.
-        weight = claimed_weight if exchange.is_auxiliary else self._replica.cap_weight(claimed_weight)
-        exchange.pull = partner_pull(own_weight, weight)
+        exchange.pull = partner_pull(own_weight, self._cap_weight(exchange, claimed_weight))
         exchange.slices = slices = list(answer.slices)
         exchange.revision = self._replica.status.revision
         layout = self._model.layout(slices, answer.one_bit)
@@ -413,6 +416,16 @@ class Averager:
         exchange.is_encoder = exchange.protocol.is_encoder
         self._reserve(exchange, len(slices) * self._model.slice_bytes)
         self._open.hold(exchange)
+
+    def _cap_weight(self, exchange: Exchange, claimed: float) -> float:
+        """Return the partner's work weight. That of an auxiliary peer follows from the members', not from a speed."""
+        replica = self._replica
+        if not exchange.is_auxiliary:
+            return replica.cap_weight(claimed)
+        others = [replica.cap_weight(each.summary.work_weight) for each in self._members.trainers]
+        weights = [replica.work_weight, *others]
+        total = (self._members.count + 1) * fmean(weights)
+        return min(claimed, AUXILIARY_WEIGHT_SLACK * auxiliary_weight(total, max(weights)))
 
     async def _run_protocol(self, exchange: Exchange, stream: Stream) -> None:
         protocol = exchange.protocol

@@ -53,14 +53,16 @@ def find_suspects(accusations: Mapping[str, Collection[str]], members: int) -> s
     than the absence of the auxiliary peer would.
 
     Args:
-        accusations: For each member, the ids of the partners that it accuses.
+        accusations: For each member that is online, the ids of the partners that it accuses. Accusations of members
+            that have left do not count against those who stay.
         members: Number of members.
     """
     conflicts = defaultdict[str, set[str]](set)
     for accuser, accused in accusations.items():
         for other in accused:
-            conflicts[accuser].add(other)
             conflicts[other].add(accuser)
+            if other in accusations:
+                conflicts[accuser].add(other)
     min_conflicts = max(MIN_CONFLICTS, math.ceil(CONFLICT_SHARE * min(DEGREE, members - 1)))
     suspects: set[str] = set()
     while conflicts:

@@ -35,8 +35,12 @@ def test_a_hostile_quarter_is_found_whomever_it_slanders(seed: int, slander: str
 
 def test_members_that_only_slander_get_no_more_members_declined_than_they_are() -> None:
     for count in range(1, DEGREE + 1):
-        suspects = find_suspects(dict.fromkeys(HOSTILE, HONEST[:count]), len(MEMBERS))
+        suspects = find_suspects({name: HONEST[:count] if name in HOSTILE else [] for name in MEMBERS}, len(MEMBERS))
         assert len(suspects) <= len(HOSTILE)
+
+
+def test_accusing_members_that_have_left_makes_nobody_a_suspect() -> None:
+    assert not find_suspects({"ann": HOSTILE, "ben": HOSTILE}, 2) & {"ann", "ben"}
 
 
 def test_a_single_conflict_decides_nothing() -> None:
