@@ -251,7 +251,7 @@ class MemoryNetwork:
         """Queue a message on both connections, and return when it starts to leave and when it has arrived."""
         own = self.connection
         other = receiver.connection
-        start_s = max(runtime.monotonic(), self._up_free_s)
+        start_s = max(runtime.uptime(), self._up_free_s)
         self._up_free_s = start_s + 8 * size_bytes / own.up_bits_per_s
         received_s = max(start_s, receiver._down_free_s) + 8 * size_bytes / other.down_bits_per_s
         if other.down_bits_per_s < math.inf:
@@ -344,18 +344,18 @@ class _End:
         other._waiting_bytes += len(data)
         self.sent_bytes += size_bytes
         self.link.changed.set()
-        if (queued_s := start_s - runtime.monotonic()) > 0:
+        if (queued_s := start_s - runtime.uptime()) > 0:
             await asyncio.sleep(queued_s)
 
     async def receive(self, timeout_s: float) -> Message | None:
         """Return the next message, or None once the other side has closed and all messages are consumed."""
-        end_s = runtime.monotonic() + timeout_s
+        end_s = runtime.uptime() + timeout_s
         await self._until(lambda: bool(self._inbox) or self.link.other(self).over, timeout_s, "sent")
         if not self._inbox:
             return None
         arrival_s, _ = self._inbox[0]
-        if arrival_s > runtime.monotonic():
-            await asyncio.sleep(min(arrival_s, end_s) - runtime.monotonic())
+        if arrival_s > runtime.uptime():
+            await asyncio.sleep(min(arrival_s, end_s) - runtime.uptime())
             await self._until(lambda: arrival_s <= end_s, 0.0, "sent")
         _, data = self._inbox.popleft()
         self._waiting_bytes -= len(data)

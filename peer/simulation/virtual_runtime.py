@@ -19,7 +19,9 @@ Example:
 from __future__ import annotations
 
 import asyncio
+import heapq
 import itertools
+import math
 import random
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
@@ -100,6 +102,8 @@ class VirtualProcess(Runtime):
         self.loop = running
         self.rng = random.Random(f"{running.seed} {name}")
         self.max_job_s = 0.0
+        self._monotonic_s = 0.0  # at the last suspend
+        self._resumed_s = 0.0
         self.context = copy_context()
         self.context.run(runtime.CURRENT.set, self)
 
@@ -112,18 +116,34 @@ class VirtualProcess(Runtime):
         return asyncio.wrap_future(self.executor(self.name).submit(work), loop=self.loop)
 
     def suspend(self) -> None:
-        """Stop all tasks and threads of this process, like SIGSTOP. Its clocks keep running."""
+        """Suspend the machine, as on Linux: tasks, threads, timers and `monotonic` stop, while `time` runs on."""
+        self._monotonic_s = self.monotonic()
         self.loop.suspended.setdefault(self, [])
 
     def resume(self) -> None:
         """Undo `suspend`."""
-        self.loop.resume(self)
+        if self in self.loop.suspended:
+            self._resumed_s = self.uptime()
+            self.loop.resume(self)
+
+    def uptime_at(self, monotonic_s: float) -> float:
+        """Return the earliest `uptime` at which `monotonic` can reach a value."""
+        uptime_s = self._resumed_s + (monotonic_s - self._monotonic_s)
+        while self._monotonic_at(uptime_s) < monotonic_s:  # A rounding error must not make a timer fire early.
+            uptime_s = math.nextafter(uptime_s, math.inf)
+        return uptime_s
+
+    def _monotonic_at(self, uptime_s: float) -> float:
+        return self._monotonic_s + (uptime_s - self._resumed_s)
 
     def monotonic(self) -> float:
-        return self.loop.time()
+        return self._monotonic_s if self in self.loop.suspended else self._monotonic_at(self.loop.now_s)
+
+    def uptime(self) -> float:
+        return self.loop.now_s
 
     def time(self) -> float:
-        return EPOCH_S + self.loop.time()
+        return EPOCH_S + self.loop.now_s
 
     def thread_time(self) -> float:
         return 0.0
@@ -150,6 +170,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     """An event loop without I/O, whose clock jumps to the next timer when it is idle.
 
     Attributes:
+        now_s: The time since the start of the simulation.
         threads: The threads that have not ended.
         errors: The exceptions that no caller has received.
         suspended: The callbacks that each suspended process will run when it is resumed.
@@ -164,21 +185,31 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self.threads: dict[VirtualThread, None] = {}  # an ordered set
         self.errors: list[BaseException] = []
         self.suspended: dict[Runtime | None, list[asyncio.Handle]] = {}
-        self._now_s = 0.0
+        self.now_s = 0.0
         self._selector = self
         numbers = itertools.count()
         self.set_task_factory(lambda loop, work, **options: _NumberedTask(next(numbers), work, loop=loop, **options))
         self.set_exception_handler(lambda _, context: self.errors.append(_exception_of(context)))
 
     def time(self) -> float:
-        return self._now_s
+        """Return the monotonic time of the calling process."""
+        process = runtime.current()
+        return process.monotonic() if isinstance(process, VirtualProcess) else self.now_s
+
+    def call_at(self, when: float, callback: Any, *args: Any, context: Context | None = None) -> asyncio.TimerHandle:  # type: ignore[override]
+        process = runtime.current()
+        if not isinstance(process, VirtualProcess):
+            return super().call_at(when, callback, *args, context=context)
+        timer = _Timer(process, when, callback, args, context)
+        timer.schedule()
+        return timer
 
     def select(self, timeout_s: float | None) -> list[Any]:
         """Advance the clock instead of waiting for I/O."""
         if timeout_s is None:
             raise Deadlock(f"no timer is left, and these threads are blocked: {[each.name for each in self.threads]}")
         if timeout_s > 0:
-            self._now_s = self._scheduled[0].when()
+            self.now_s = self._scheduled[0].when()
         return []
 
     def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
@@ -208,7 +239,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def resume_all(self) -> None:
         """Resume every suspended process."""
         for process in list(self.suspended):
-            self.resume(process)
+            assert isinstance(process, VirtualProcess)
+            process.resume()
 
     def kill_threads(self) -> None:
         """Unwind the threads that are still blocked when the simulation ends."""
@@ -223,6 +255,31 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def _write_to_self(self) -> None:
         pass
+
+
+class _Timer(asyncio.TimerHandle):
+    """A timer on the monotonic clock of a process. It is postponed by the time for which the process is suspended."""
+
+    def __init__(
+        self, process: VirtualProcess, monotonic_s: float, callback: Any, args: Any, context: Context | None
+    ) -> None:
+        super().__init__(monotonic_s, callback, args, process.loop, context)
+        self._process = process
+        self._monotonic_s = monotonic_s
+
+    def schedule(self) -> None:
+        """Add this timer to the event loop."""
+        self._when = self._process.uptime_at(self._monotonic_s)
+        self._scheduled = True
+        heapq.heappush(self._process.loop._scheduled, self)
+
+    def _run(self) -> None:
+        if (waiting := self._process.loop.suspended.get(self._process)) is not None:
+            waiting.append(self)
+        elif self._process.uptime_at(self._monotonic_s) > self._when:
+            self.schedule()
+        else:
+            super()._run()
 
 
 class VirtualThread(greenlet):

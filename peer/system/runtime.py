@@ -44,8 +44,12 @@ class Runtime:
         self.rng: random.Random = random.SystemRandom()
 
     def monotonic(self) -> float:
-        """See `time.monotonic`."""
+        """See `time.monotonic`. This clock stands still while the machine is suspended."""
         return system_time.monotonic()
+
+    def uptime(self) -> float:
+        """Like `monotonic`, but including the time for which the machine was suspended."""
+        return system_time.clock_gettime(getattr(system_time, "CLOCK_BOOTTIME", system_time.CLOCK_MONOTONIC))
 
     def time(self) -> float:
         """See `time.time`."""
@@ -89,6 +93,11 @@ current = CURRENT.get
 def monotonic() -> float:
     """Return the monotonic time in seconds."""
     return current().monotonic()
+
+
+def uptime() -> float:
+    """Return the monotonic time in seconds, including suspends. All virtual processes share this clock."""
+    return current().uptime()
 
 
 def time() -> float:

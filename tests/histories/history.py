@@ -152,7 +152,7 @@ class History:
     @property
     def now_s(self) -> float:
         """The present time, while the history is running."""
-        return runtime.monotonic()
+        return runtime.uptime()
 
     @property
     def generation(self) -> int:

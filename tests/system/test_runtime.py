@@ -76,16 +76,21 @@ async def test_each_thread_has_its_own_gradient_mode() -> None:
 
 
 @pytest.mark.virtual
-async def test_a_suspended_process_runs_neither_tasks_nor_threads() -> None:
+@pytest.mark.parametrize("suspend_s", [0.5, 100])
+async def test_a_suspend_stops_the_timers_and_the_monotonic_clock_but_not_the_system_clock(suspend_s: float) -> None:
     process = VirtualProcess("ann")
+    began_s = process.time()
     work = [process.start_task(asyncio.sleep(2)), process.start_thread(lambda: runtime.sleep(2))]
     await asyncio.sleep(1)
     process.suspend()
-    await asyncio.sleep(100)
-    assert not any(each.done() for each in work)
+    await asyncio.sleep(suspend_s)
     process.resume()
+    await asyncio.sleep(0.75)
+    assert not any(each.done() for each in work)
     await asyncio.gather(*work)
-    assert runtime.monotonic() == 101
+    await process.start_task(asyncio.sleep(3))
+    assert process.monotonic() == 5
+    assert process.time() - began_s == process.uptime() == runtime.monotonic() == 5 + suspend_s
 
 
 def test_randomness_depends_only_on_the_seed_and_the_name() -> None:
