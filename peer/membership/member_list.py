@@ -255,6 +255,15 @@ class MemberList:
             listener()
         return self.live
 
+    async def find_last_records(self) -> list[Member]:
+        """Return the last record of each other member, online or not, starting with the most tokens.
+
+        A record was written `LIFE_S` before its `expires_s`, and its summary is a claim. See `Network.last_records`.
+        """
+        others = [each for each in await self.network.last_records(self.run_id) if each.peer_id != self.peer_id]
+        members = [each for each in others if each.version.is_compatible and self._is_member(each)]
+        return sorted(members, key=lambda each: each.summary.tokens, reverse=True)
+
     async def check_versions(self, has_checkpoint: bool = False) -> None:
         """Explain why no compatible peer is found. Versions are self-reported, so this check must not stop a peer.
 

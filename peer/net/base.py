@@ -259,6 +259,13 @@ class Network(Protocol):
             ConfigError: If another process is publishing records with this peer's key.
         """
 
+    async def last_records(self, run_id: str) -> list[Member]:
+        """Return the last record or tombstone of each peer that has been online within `RETENTION_S`.
+
+        Unless the peer has withdrawn, it may have published later records for up to two minutes. The records come from
+        the bootstrap nodes, and are missing while none of them is reachable.
+        """
+
     def open_record(self, signed: bytes) -> Member | None:
         """Return the content of a record that another peer has forwarded, or None if the record is invalid."""
 

@@ -17,6 +17,7 @@ from peer.errors import PeerError, Unreachable
 from peer.net.base import BootstrapFailure, Member, Reachability, Serve, Stream
 from peer.net.dht_keys import SwarmSize, key_of
 from peer.net.lookup import look_up
+from peer.net.records.liveness import RETENTION_S
 from peer.net.wire.peer_pb2 import Message
 from peer.system import runtime
 
@@ -208,14 +209,18 @@ class MemoryNetwork:
             return await look_up(read_keys, self._sizes[run_id], runtime.rng(), self.now, everyone, including)
         return self._visible_records(run_id)
 
-    def _visible_records(self, run_id: str) -> list[Member]:
+    async def last_records(self, run_id: str) -> list[Member]:
+        """Return the run's records, including those that have expired within `RETENTION_S`."""
+        return self._visible_records(run_id, RETENTION_S)
+
+    def _visible_records(self, run_id: str, retention_s: float = 0.0) -> list[Member]:
         hub = self._hub
         found = [
             record if hub.connected(self._peer_id, peer_id) else hub.records_before_partition.get((run, peer_id))
             for (run, peer_id), record in hub.records.items()
             if run == run_id and peer_id in hub.found_by.get(self._peer_id, {peer_id})
         ]
-        return [record for record in found if record is not None and record.expires_s > hub.now()]
+        return [record for record in found if record is not None and record.expires_s + retention_s > hub.now()]
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
         """Open a stream to a peer on the hub."""

@@ -280,6 +280,10 @@ class InternetNetwork:
             self._check_key(member)
         return list(map(self._with_nearest_first, found))
 
+    async def last_records(self, run_id: str) -> list[Member]:
+        """Return the last record of each peer that this node or a bootstrap node remembers."""
+        return await self._dht.members(run_id)
+
     def _with_nearest_first(self, member: Member) -> Member:
         """Put a member's VPN address first if this peer has joined through that VPN."""
         if len(member.addresses) < 2 or self._host not in self._vpn_hosts:

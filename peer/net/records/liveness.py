@@ -7,6 +7,9 @@ from peer.net.records.member import Member
 LIFE_S = 60.0
 """Lifetime of a record in seconds. A dead peer is dropped when its record expires."""
 
+RETENTION_S = 14 * 24 * 3600.0
+"""Time for which the nodes of the join link remember a member's last record after it has expired."""
+
 SHORTEST_INTERVAL_S, LONGEST_INTERVAL_S, SMALL_SWARM = 5.0, 25.0, 25
 """Bounds on the DHT refresh interval in seconds, and the swarm size at which the upper bound is reached.
 
