@@ -21,11 +21,13 @@ from peer.system.signals import run_until_signal
 from .help import ADDRESSES, Command, examples, link_argument, option, settings
 
 BOOTSTRAP_HOME = HOME / "bootstrap"
+MAX_UPLOAD = "200Mbit"
 
 
 @click.command(name="bootstrap", cls=Command, epilog=examples("peer bootstrap --announce peer.example.org:7700"))
 @link_argument
 @settings(*ADDRESSES)
+@option("--max-upload", metavar="RATE", help=f"Limit on the relayed traffic in bit/s.  [default: {MAX_UPLOAD}]")
 @option("--home", metavar="FOLDER", help=f"Directory that stores the node's key.  [default: {BOOTSTRAP_HOME}]")
 def command(**flags: Any) -> None:
     """Run a bootstrap node for peer discovery and relaying until interrupted.
@@ -35,14 +37,16 @@ def command(**flags: Any) -> None:
     default 7700 and 7701. One node can serve any number of runs. With a run's LINK, it relays only for that run,
     so that strangers cannot occupy it.
     """
-    config = Config.load(flags, {"home": BOOTSTRAP_HOME, "port": BOOTSTRAP_PORT})
+    config = Config.load(flags, {"home": BOOTSTRAP_HOME, "port": BOOTSTRAP_PORT, "max_upload": MAX_UPLOAD})
     raise_file_limit()
     with suppress(KeyboardInterrupt):
         run_until_signal(_serve(config))
 
 
 async def _serve(config: Config) -> None:
+    from peer.net.base import describe_overload
     from peer.net.client import refuse_stream
+    from peer.net.limits import RateLimits
     from peer.net.network import InternetNetwork
 
     home = Home(config.home)
@@ -51,7 +55,7 @@ async def _serve(config: Config) -> None:
         endpoint = replace(
             config.endpoint, dht_first=True, lan=False, secret=config.link.secret if config.link else None
         )
-        network = InternetNetwork(identity, home.path, endpoint)
+        network = InternetNetwork(identity, home.path, endpoint, RateLimits(config.max_upload, relay_share=1.0))
         try:
             await network.start(refuse_stream)
             best, *others = sorted(network.bootstraps, key=_is_loopback)
@@ -60,7 +64,11 @@ async def _serve(config: Config) -> None:
             for failure in network.bootstrap_failures:
                 if failure.found_key:
                     click.echo(f"The {failure.detail}")
+            reported = ""
             while True:
+                if (problem := describe_overload(network)) != reported:
+                    click.echo(f"Warning: {problem}." if problem else "No relay is overloaded anymore.")
+                    reported = problem
                 home.renew_lock()
                 await asyncio.sleep(RENEW_S)
         finally:

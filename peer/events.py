@@ -318,7 +318,8 @@ class Alarm(Event):
         "slow-device" and "slow-upload" (a slow device or upload limits this peer's contribution), "waiting" (too few
         peers to start), "overfitting" (validation loss rises while training loss falls), "loss-spike" (validation
         loss has jumped), "distrust" (partners send harmful or invalid deltas), "no-exchanges" (none for several
-        rounds, although other peers are online), "error" (an unexpected exception has ended an exchange or a request)
+        rounds, although other peers are online), "error" (an unexpected exception has ended an exchange or a request),
+        "relay" (the public node cannot carry the traffic of peers behind NAT)
         or "bootstrap" (a bootstrap address answers with another identity)
     on: true when the problem begins, false when it ends
     detail: explanation and suggested action

@@ -88,6 +88,9 @@ MIN_WAIT_S = 0.02
 RETRY_S = 0.25
 """Time after which a due offer is attempted again if no partner or no slice was available."""
 
+RELAY_RETRY_S = 20.0
+"""Time for which a partner is not dialed if its relay is full or paused."""
+
 GRACE_S = 1.5
 """Time that open exchanges get to end when the peer leaves. They are aborted after half of it."""
 
@@ -254,7 +257,7 @@ class Averager:
                 if applied is not None:
                     exchange.protocol.resolve(applied)
         except RelayBusy as error:
-            self.scores.record_route(partner.peer_id, is_relayed=True)
+            exchange.retry_after_s = RELAY_RETRY_S
             exchange.declined = Refusal("busy", str(error))
         except Unreachable as error:
             exchange.mark_lost("unreachable", str(error))
@@ -286,7 +289,6 @@ class Averager:
         Slices are chosen only now, so that they are not blocked by a partner that is distant or unreachable.
         """
         exchange.is_relayed = is_relayed
-        self.scores.record_route(exchange.partner, is_relayed)
         free = self._open.slices_for(exchange.partner)
         quota = self._open.slice_quota(exchange.partner, [each for each in self._open if each is not exchange])
         if not (count := min(1 + self.pacer.affordable_slices, len(free), quota)):

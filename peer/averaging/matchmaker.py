@@ -23,12 +23,6 @@ from peer.net.records.summary import StateSummary, check_partner
 from peer.replica.replica import Replica
 from peer.system import runtime
 
-RELAYED_BITS_PER_S = 1e6
-"""Maximum upload rate of the exchanges that a peer offers through relays, which are other volunteers' connections.
-
-These exchanges also run one at a time.
-"""
-
 LIMITED_SHARE, AMPLE_SHARE = 0.9, 0.1
 """Fraction of its upload that a peer spends on auxiliary peers, if its upload is the limit and if it is not.
 
@@ -64,7 +58,6 @@ class Matchmaker:
         self._scores = stats.scores
         self._exchanges = exchanges
         self._random = generator
-        self._relay_free_s = -math.inf  # earliest time of the next offer through a relay
         self._uploads: deque[tuple[bool, float]] = deque(maxlen=RECENT_EXCHANGES)  # whether to an auxiliary peer; bytes
 
     def choose(self, pacer: Pacer) -> Member | Refusal:
@@ -95,8 +88,6 @@ class Matchmaker:
         if exchange.applied or exchange.is_auxiliary:
             size_bytes = exchange.bytes[0] if exchange.applied else exchange.reserved_bytes
             self._uploads.append((exchange.is_auxiliary, size_bytes))
-        if exchange.role == "initiator" and self._scores.is_relayed(exchange.partner):
-            self._relay_free_s = runtime.monotonic() + 8 * exchange.bytes[0] / RELAYED_BITS_PER_S
 
     def retry_partners(self) -> None:
         """End the backoff after failures, whose causes may be gone. Bans and requested delays remain."""
@@ -152,7 +143,4 @@ class Matchmaker:
     def _can_offer_to(self, member: Member) -> bool:
         exchanges = self._exchanges
         partner = member.peer_id
-        if self._scores.is_relayed(partner):
-            is_relay_busy = any(self._scores.is_relayed(each.partner) for each in exchanges)
-            return runtime.monotonic() >= self._relay_free_s and not is_relay_busy
         return not exchanges.unanswered(partner) and exchanges.slice_quota(partner, list(exchanges)) > 0

@@ -37,14 +37,6 @@ The bounds keep slow peers from being starved and fast peers from being overload
 falsely reported work weight.
 """
 
-RELAYED_EVERY = 8
-"""Controls how often relayed peers are considered when direct partners are available.
-
-On average, relayed peers are considered once every `RELAYED_EVERY` exchanges.
-
-Relayed peers are retried because a direct route may have become available.
-"""
-
 
 class Random(Protocol):
     """A source of randomness, such as `random.Random`."""
@@ -85,7 +77,6 @@ class PeerScores:
         self._last_new_partner = 0
         self._last_exchanges = FIFOCache[str, int](capacity)
         self._neighbors_since = FIFOCache[str, int](capacity)
-        self._relayed = FIFOCache[str, None](capacity)
 
     def record_exchange(self, peer_id: str) -> None:
         """Record that a peer has had its turn, whether or not the exchange has produced a delta."""
@@ -98,16 +89,6 @@ class PeerScores:
         """Let each new neighbor begin to wait for its first turn."""
         for each in neighbors:
             self._neighbors_since.setdefault(each.peer_id, self._exchanges)
-
-    def record_route(self, peer_id: str, is_relayed: bool) -> None:
-        """Record whether the most recent connection to a peer required a relay."""
-        self._relayed.pop(peer_id, None)
-        if is_relayed:
-            self._relayed[peer_id] = None
-
-    def is_relayed(self, peer_id: str) -> bool:
-        """Return whether the most recent connection to a peer required a relay."""
-        return peer_id in self._relayed
 
     def last_exchange(self, peer_id: str) -> int:
         """Return the 1-based index of the last exchange with a peer, or 0 if there was none."""
@@ -192,8 +173,6 @@ def choose_partner(
 ) -> Member | Refusal:
     """Return the next partner, or a refusal with the reason "alone", "address", "lag" or "backoff".
 
-    If direct partners are available, peers that need a relay are considered with probability 1 / `RELAYED_EVERY`.
-
     Args:
         now_s: Current time, measured with the same clock as the times in `scores`.
         relative_weight: Function that returns the ratio of a member's work weight to that of this peer.
@@ -213,9 +192,6 @@ def choose_partner(
         wait_s = max(0.0, min(scores.backoff(member.peer_id).until_s for member in near) - now_s)
         detail = f"all {len(near)} eligible peers are busy or have failed; retrying in {wait_s:.1f} s"
         return Refusal("backoff", detail)
-    direct = [member for member in ready if not scores.is_relayed(member.peer_id)]
-    if 0 < len(direct) < len(ready) and random.random() >= 1 / RELAYED_EVERY:
-        ready = direct
 
     def priority(member: Member) -> float:
         preference = min(max(relative_weight(member), MIN_PREFERENCE), MAX_PREFERENCE)

@@ -14,12 +14,14 @@ from dataclasses import dataclass
 from typing import Any, Literal, Protocol
 
 from peer.errors import Refusal, Unreachable
+from peer.net.addresses import location_of
 from peer.net.dht_keys import SwarmSize
 from peer.net.link_scope import describe_attempts
 from peer.net.proxy import describe_proxy
 from peer.net.records.member import Claims as Claims
 from peer.net.records.member import Member as Member
 from peer.net.wire.peer_pb2 import Abort, Message
+from peer.system.units import rate
 
 LONGEST_LIFE_S = 300.0
 """Maximum lifetime of a DHT value, in seconds. Values with a longer remaining lifetime are ignored."""
@@ -76,6 +78,21 @@ def describe_isolation(network: Network) -> str:
     if impostors := [each.detail for each in network.bootstrap_failures if each.found_key]:
         return " ".join(impostors)
     return f"{describe_attempts([each.address for each in network.bootstrap_failures])}.{describe_proxy()}"
+
+
+def describe_overload(network: Network) -> str:
+    """Return which relays hold peers back and what their operator can do, or an empty string if none does."""
+    problems = []
+    for relay in network.overloaded_relays:
+        limit = relay.claims.up_bits_per_s
+        state = f"is close to its limit of {rate(limit)}" if limit else "is paused"
+        problems.append(f"the relay at {location_of(relay.addresses[0])} {state}")
+    if not problems:
+        return ""
+    return (
+        f"{' and '.join(sorted(problems))}, so peers behind a symmetric NAT exchange less than they could. Raise "
+        "--max-upload or --quota on that node, use a faster server, or ask these members to forward a port"
+    )
 
 
 async def dial_any(network: Network, addresses: Sequence[str]) -> Stream:
@@ -228,6 +245,10 @@ class Network(Protocol):
     @property
     def reachability(self) -> Reachability:
         """The result of the latest reachability check."""
+
+    @property
+    def overloaded_relays(self) -> Sequence[Member]:
+        """The records of the relays that cannot carry their traffic, among this node and its bootstrap nodes."""
 
     @property
     def relayed_bytes(self) -> int:

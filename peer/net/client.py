@@ -40,7 +40,7 @@ class ClientOptions(Endpoint):
 
     is_client = True
 
-    limits: RateLimits = field(default_factory=lambda: RateLimits(relay=False))
+    limits: RateLimits = field(default_factory=lambda: RateLimits(relay_share=0.0))
     identity: Identity | None = None
     known_peers_file: Path | None = None
     ports_of: Path | None = None

@@ -91,6 +91,7 @@ def sign_record(member: Member, identity: Identity) -> bytes:
         ticket=member.ticket,
         summary=claims.state.to_wire(),
         work=min(claims.work, MAX_TOKENS),
+        overloaded=claims.is_overloaded,
         **{name: getattr(claims, name) for name in _MEASURES if _is_plausible(name, getattr(claims, name))},
         partners=[partner for partner in claims.partners if PEER_ID.fullmatch(partner)][:MAX_PARTNERS],
     ).SerializeToString()
@@ -126,7 +127,13 @@ def open_record(data: bytes, envelope_only: bool = False) -> Member:
     _check(record)
     measures = {name: getattr(record, name) for name in _MEASURES if record.HasField(name)}
     state = StateSummary.from_wire(record.summary)
-    claims = Claims(**measures, partners=tuple(record.partners), state=state, work=min(record.work, MAX_TOKENS))
+    claims = Claims(
+        **measures,
+        partners=tuple(record.partners),
+        state=state,
+        work=min(record.work, MAX_TOKENS),
+        is_overloaded=record.overloaded,
+    )
     addresses = tuple(with_key(signed.public_key, place) for place in record.addresses)
     return Member(
         run_id=record.run_id,

@@ -39,8 +39,18 @@ MAX_SILENT_STREAMS = 128
 
 REMEMBERED_PEERS = 1024
 
-MAX_RELAYED_BITS_PER_S, RELAY_SHARE = 20e6, 0.25
-"""Relayed traffic is capped at `MAX_RELAYED_BITS_PER_S` or `RELAY_SHARE` times the upload limit, whichever is lower."""
+RELAY_SHARE = 0.25
+"""Fraction of its upload limit with which a peer relays traffic for others."""
+
+HOME_BITS_PER_S, SERVER_BITS_PER_S = 20e6, 800e6
+"""The upload that is assumed for a volunteer's connection and for that of a public server, unless a limit is set."""
+
+OVERLOAD_ON, OVERLOAD_OFF = 2 / 3, 1 / 2
+LOAD_MEMORY_S = 300.0
+"""Fractions of its rate between which a relay changes to and from being overloaded, and the time constant of the mean.
+
+Peers use only a share of the bandwidth that they measure, so a relay slows them down before it is fully used.
+"""
 
 BURST_BYTES = 64 << 10
 """Number of bytes that may be transferred in a burst. Allowing bursts avoids delaying small control messages."""
@@ -128,28 +138,55 @@ class TokenBucket:
         self._level_bytes = min(self._burst_bytes, self._level_bytes + size_bytes)
 
 
+class LoadMonitor:
+    """Detects whether traffic stays close to a limit of `bits_per_s` for minutes."""
+
+    def __init__(self, bits_per_s: float) -> None:
+        self.is_overloaded = False
+        self._limit_bits_per_s = bits_per_s
+        self._mean_bits_per_s = 0.0
+        self._total_bytes = 0
+        self._last_s = -math.inf
+
+    def update(self, total_bytes: int, now_s: float) -> None:
+        """Update `is_overloaded` from the number of bytes that have been transferred until a later time."""
+        elapsed_s = now_s - self._last_s
+        bits_per_s = 8 * (total_bytes - self._total_bytes) / elapsed_s
+        self._mean_bits_per_s += (1 - math.exp(-elapsed_s / LOAD_MEMORY_S)) * (bits_per_s - self._mean_bits_per_s)
+        self._total_bytes = total_bytes
+        self._last_s = now_s
+        threshold = OVERLOAD_OFF if self.is_overloaded else OVERLOAD_ON
+        self.is_overloaded = self._mean_bits_per_s > threshold * self._limit_bits_per_s
+
+
 class RateLimits:
     """Upload and download limits shared by all streams of a peer. DHT traffic is not limited.
 
     Args:
         max_upload: Maximum upload rate in bit/s, or None for no limit.
         max_download: Maximum download rate in bit/s, or None for no limit.
-        relay: Whether this peer relays traffic for other peers.
+        relay_share: Fraction of the upload with which this peer relays traffic for other peers.
 
     Attributes:
         sent_bytes: Total size of sent messages in bytes, excluding transport overhead (about 0.1%).
         received_bytes: Total size of received messages in bytes.
-        relay_bits_per_s: Maximum rate of relayed traffic in bit/s, or 0 if relaying is disabled.
     """
 
-    def __init__(self, max_upload: float | None = None, max_download: float | None = None, relay: bool = True) -> None:
+    def __init__(
+        self, max_upload: float | None = None, max_download: float | None = None, relay_share: float = RELAY_SHARE
+    ) -> None:
         self.sent_bytes = 0
         self.received_bytes = 0
         self._counting = Lock()
         self.limits_download = max_download is not None
-        self.relay_bits_per_s = min(MAX_RELAYED_BITS_PER_S, RELAY_SHARE * (max_upload or math.inf)) if relay else 0.0
+        self._max_upload = max_upload
+        self._relay_share = relay_share
         self._up = _bucket(max_upload)
         self._down = _bucket(max_download)
+
+    def relay_bits_per_s(self, is_server: bool) -> float:
+        """Return the maximum rate of relayed traffic in bit/s, or 0 if relaying is disabled."""
+        return self._relay_share * (self._max_upload or (SERVER_BITS_PER_S if is_server else HOME_BITS_PER_S))
 
     async def wait_to_send(self, size_bytes: int, closed: asyncio.Future[Any]) -> bool:
         """Wait until the upload limit allows a message to be sent, then add the message size to `sent_bytes`.

@@ -114,6 +114,7 @@ class MemoryNetwork:
         self._hub = hub
         self._peer_id = peer_id
         self.transferred_bytes = self.relayed_bytes = 0
+        self.overloaded_relays: tuple[Member, ...] = ()
         self._sizes = defaultdict[str, SwarmSize](SwarmSize)
         self._serve: Serve | None = None
         self._serving: set[asyncio.Future[None]] = set()

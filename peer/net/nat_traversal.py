@@ -345,7 +345,7 @@ class NatTraversal:
         public_key, *_ = parse_peer(address)
         try:
             async with asyncio.timeout(timeout_s):
-                while (stream := await self._reuse(peer_id_of(public_key))) is None:
+                while (stream := await self._reuse(peer_id_of(public_key), relay)) is None:
                     await self._invitations.acquire()
                     connecting = asyncio.create_task(self._connect(public_key, relay))
                     connecting.add_done_callback(lambda _: self._invitations.release())
@@ -402,9 +402,9 @@ class NatTraversal:
 
     # ------------------------------------------------------------------
 
-    async def _reuse(self, peer_id: str) -> OutboundStream | None:
+    async def _reuse(self, peer_id: str, relay: str) -> OutboundStream | None:
         for is_relayed in (False, True):
-            if (stream := await self._transport.reuse(_connection_name(peer_id, is_relayed))) is not None:
+            if (stream := await self._transport.reuse(_connection_name(peer_id, relay, is_relayed))) is not None:
                 stream.is_relayed = is_relayed
                 return stream
         return None
@@ -423,7 +423,7 @@ class NatTraversal:
         except Unreachable as error:
             return error
         logger.debug("connected to %s: %s", peer_id[:8], route)
-        await self._transport.keep(_connection_name(peer_id, route == "relayed"), channel)
+        await self._transport.keep(_connection_name(peer_id, relay, route == "relayed"), channel)
         return None
 
     async def _reach(self, peer_id: str, relay: str) -> tuple[Pipe, Route]:
@@ -540,8 +540,9 @@ class NatTraversal:
         task.add_done_callback(self._tasks.discard)
 
 
-def _connection_name(peer_id: str, is_relayed: bool) -> str:
-    return f"{peer_id}, relayed" if is_relayed else peer_id
+def _connection_name(peer_id: str, relay: str, is_relayed: bool) -> str:
+    """Return the name under which a connection is kept. Traffic follows a peer that moves to a better relay."""
+    return f"{peer_id}, relayed by {relay}" if is_relayed else peer_id
 
 
 async def _punched_or_relayed(connection: RelayConnection, seen: str, token: bytes) -> Pipe:

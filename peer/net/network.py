@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import zlib
 from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
@@ -26,7 +27,7 @@ from peer.net.addresses import (
     parse_peer,
     split_relay,
 )
-from peer.net.base import BootstrapFailure, Member, Reachability, Serve, Stream, cancel_tasks, wait_for_event
+from peer.net.base import BootstrapFailure, Claims, Member, Reachability, Serve, Stream, cancel_tasks, wait_for_event
 from peer.net.dht import Dht, sign_record, verified_record
 from peer.net.dht_keys import SwarmSize
 from peer.net.grpc_transport import GrpcTransport
@@ -34,7 +35,7 @@ from peer.net.hivemind_node import load_ports, save_ports
 from peer.net.identity import FILE_NAME, Identity
 from peer.net.interfaces import local_hosts, source_host, vpn_hosts
 from peer.net.lan_discovery import Announcement, LanDiscovery, is_own_address, own_host
-from peer.net.limits import RateLimits
+from peer.net.limits import LoadMonitor, RateLimits
 from peer.net.nat_traversal import NatTraversal
 from peer.net.reachability import ReachabilityMonitor
 from peer.net.relay import RelayServer
@@ -138,7 +139,8 @@ class InternetNetwork:
             secret=endpoint.secret,
             is_server=endpoint.dht_first or not bootstraps,
         )
-        self._relay = RelayServer(self._transport, self._limits.relay_bits_per_s, self._secret)
+        self._relay = RelayServer(self._transport, self._limits.relay_bits_per_s(self._is_public), self._secret)
+        self._known_relays: list[Member] = []
         self._traversal = NatTraversal(self._transport, self._relay, self._ticket)
         self._monitor = ReachabilityMonitor(
             self._transport, self._traversal, self._relays, self._announce, endpoint.port_mapping
@@ -239,6 +241,12 @@ class InternetNetwork:
     def reachability(self) -> Reachability:
         """The result of the latest reachability check."""
         return self._monitor.reachability
+
+    @property
+    def overloaded_relays(self) -> Sequence[Member]:
+        """The records of the relays that cannot carry their traffic, among this node and its bootstrap nodes."""
+        ids = {self.peer_id, *self._dht.bootstrap_ids}
+        return [each for each in self._known_relays if each.peer_id in ids and each.claims.is_overloaded]
 
     @property
     def relayed_bytes(self) -> int:
@@ -361,29 +369,52 @@ class InternetNetwork:
         is_reachable = bool(self._monitor.dht_hosts) or not self._monitor.has_observers
         await self._dht.set_server(self._is_entry or (is_reachable and not (self._is_client or self._relay.is_paused)))
 
+    async def _read_relays(self) -> None:
+        records = await self._dht.members(RELAYS, including=self._dht.bootstrap_ids)
+        self._known_relays = [each for each in records if each.addresses]
+
     async def _relays(self) -> list[str]:
         """Return the addresses of the members and bootstrap nodes that act as relays, or else those of any relays."""
-        relays = [each for each in await self._dht.members(RELAYS) if each.peer_id != self.peer_id]
+        await self._read_relays()
+        relays = [each for each in self._known_relays if each.peer_id != self.peer_id]
         members = [each for each in relays if has_ticket(self._secret, each.peer_id, each.ticket)]
         bootstraps = [each for each in relays if each.peer_id in self._dht.bootstrap_ids]
-        return relay_addresses([*members, *bootstraps] or relays)
+        return relay_addresses(rank_relays([*members, *bootstraps] or relays, self._dht.bootstrap_ids, self.peer_id))
 
     async def _advertise(self) -> None:
         """Advertise this peer as a relay for as long as it is directly reachable by other peers."""
         await self._monitor.measured.wait()
+        load = LoadMonitor(self._relay.bits_per_s)
         while True:
+            load.update(self.relayed_bytes, asyncio.get_running_loop().time())
             await self._find_hosts()
             route = self.reachability.route
             assumed = route == "unknown" and is_routable(self._host) and self._dht.is_server
             is_offered = self._relay.is_open and (self._is_entry or not self._relay.is_paused)
             if is_offered and (route in ("direct", "mapped") or assumed):
                 # Update the estimated number of relays, which determines the DHT key of this record.
-                await self._dht.members(RELAYS)
+                await self._read_relays()
+                claims = Claims(up_bits_per_s=self._relay.bits_per_s, is_overloaded=load.is_overloaded)
+                if self._relay.is_paused:  # A volunteer's pause is routine, but a server has used up its quota.
+                    claims = Claims(up_bits_per_s=0.0, is_overloaded=self._is_public)
                 end_s, node = self.now() + RELAY_LIFE_S, self.bootstraps[0]
                 size = self._dht.swarm_size(RELAYS).size
-                record = Member(RELAYS, self.peer_id, self.addresses, 0, 0, end_s, node=node, swarm_size=size)
+                record = Member(RELAYS, self.peer_id, self.addresses, 0, 0, end_s, claims, node=node, swarm_size=size)
                 await self._dht.publish(sign_record(replace(record, ticket=self._ticket), self._identity))
             await asyncio.sleep(RELAY_LIFE_S / 3 if route != "unknown" else 5.0)
+
+
+def rank_relays(relays: Sequence[Member], bootstrap_ids: Collection[str], own_id: str) -> list[Member]:
+    """Return the bootstrap nodes, fastest first, and then the other relays in an order that differs between peers.
+
+    Volunteers thus relay only while no public node does, and none can attract all traffic by overstating its rate.
+    """
+
+    def rank(relay: Member) -> tuple[float, int]:
+        bits_per_s = relay.claims.up_bits_per_s if relay.peer_id in bootstrap_ids else None
+        return -(bits_per_s or 0.0), zlib.crc32(f"{own_id} {relay.peer_id}".encode())
+
+    return sorted(relays, key=rank)
 
 
 def relay_addresses(relays: Sequence[Member]) -> list[str]:

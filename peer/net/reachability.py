@@ -67,7 +67,7 @@ class ReachabilityMonitor:
         transport: This peer's server.
         traversal: The NAT traversal client, which is used to connect to relays.
         find_relays: Function that returns the "KEY@host:port" addresses of peers that offer reachability checks and
-            relaying.
+            relaying, in order of preference.
         announce: Host and optional port that the user has chosen to advertise.
         port_mapping: Whether to request a port mapping from the router.
 
@@ -237,12 +237,12 @@ class ReachabilityMonitor:
         return self._mapped and not was_mapped
 
     async def _register(self, relays: Sequence[str]) -> list[str]:
-        """Register with up to `RELAYS` of the given relays and return those that accepted the registration."""
-        for relay in self._random.sample(relays, len(relays)):
-            registered = [each for each in relays if each in self._registered]
-            if len(registered) >= RELAYS:
-                break
-            if relay not in registered:
+        """Stay registered with the first `RELAYS` of the given relays that accept this peer, and return them."""
+        for index, relay in enumerate(relays):
+            if sum(each in self._registered for each in relays[:index]) >= RELAYS:
+                if relay in self._registered:
+                    await cancel_tasks([self._registered.pop(relay)])
+            elif relay not in self._registered:
                 ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
                 task = start_service(self._stay_registered(relay, ready))
                 await asyncio.wait({task, ready}, timeout=REGISTER_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)

@@ -30,7 +30,7 @@ from peer.net.addresses import format_address, parse_address, parse_peer
 from peer.net.base import cancel_tasks
 from peer.net.grpc_transport import GrpcTransport, caller_key
 from peer.net.identity import peer_id_of
-from peer.net.limits import BURST_BYTES, REMEMBERED_PEERS, TokenBucket
+from peer.net.limits import BURST_BYTES, TokenBucket
 from peer.net.tickets import has_ticket
 from peer.net.wire.peer_pb2 import (
     DialBackRequest,
@@ -41,7 +41,9 @@ from peer.net.wire.peer_pb2 import (
     RegisterRequest,
 )
 
-PACKET_BYTES = 256 << 10
+PACKET_BYTES = 64 << 10
+"""Connections take turns by packets of at most this size, so that all of them progress on a busy relay."""
+
 TOKEN_BYTES = 16
 
 TICKET_KEY = "ticket-bin"
@@ -64,9 +66,6 @@ A peer behind a symmetric NAT keeps one to each peer that it has recently talked
 
 MAX_CALLS_PER_PEER = 64
 """Maximum number of concurrent calls per peer."""
-
-MAX_BYTES_PER_PEER, BYTES_PERIOD_S = 4 << 30, 24 * 3600.0
-"""Each peer may transfer up to `MAX_BYTES_PER_PEER` bytes through the relay every `BYTES_PERIOD_S` seconds."""
 
 MAX_DIAL_BACKS, MAX_WAITING = 8, 256
 MAX_INVITATIONS_PER_PEER = 8
@@ -166,6 +165,7 @@ class RelayServer:
 
     def __init__(self, transport: GrpcTransport, bits_per_s: float, secret: str = "") -> None:
         self._secret = secret
+        self.bits_per_s = bits_per_s
         self.is_open = bits_per_s > 0
         self.is_paused = False
         self.relayed_bytes = 0
@@ -173,8 +173,6 @@ class RelayServer:
         self._registered: dict[str, asyncio.Queue[Invitation | None]] = {}
         self._expected: dict[bytes, asyncio.Future[IncomingPipe]] = {}
         self._connected: Counter[str] = Counter()
-        self._bytes: Counter[str] = Counter()
-        self._forget_bytes_s = 0.0
         self._calls: Counter[str] = Counter()
         self._bucket = TokenBucket(bits_per_s, BURST_BYTES)
         self._dialing = asyncio.Semaphore(MAX_DIAL_BACKS)
@@ -286,7 +284,7 @@ class RelayServer:
         try:
             await asyncio.gather(own.introduce(other.seen, refusal), other.introduce(own.seen, refusal))
             if not refusal:
-                await splice(own, other, lambda size: self._throttle(size, *peers))
+                await splice(own, other, self._throttle)
             else:  # A router might forget the observed ports if the connections were closed during the hole punching.
                 await asyncio.wait((own.closed, other.closed), timeout=CONNECT_TIMEOUT_S)
         except PIPE_ERRORS:
@@ -305,28 +303,17 @@ class RelayServer:
             return "the relay is at its connection limit"
         if any(self._connected[peer] >= MAX_CONNECTIONS_PER_PEER for peer in peers):
             return "one of the two peers is at its connection limit"
-        if (now_s := asyncio.get_running_loop().time()) >= self._forget_bytes_s:
-            self._bytes.clear()
-            self._forget_bytes_s = now_s + BYTES_PERIOD_S
-        if any(self._bytes[peer] >= MAX_BYTES_PER_PEER for peer in peers):
-            return "one of the two peers has used up its relay quota"
         return ""
 
-    async def _throttle(self, size_bytes: int, *peers: str) -> None:
-        """Count bytes against the peers' quotas and wait until the rate limit allows the data to be forwarded.
+    async def _throttle(self, size_bytes: int) -> None:
+        """Wait until the rate limit allows the data to be forwarded.
 
         Raises:
-            ConnectionError: If the relay is paused, or if a peer has exceeded `MAX_BYTES_PER_PEER`.
+            ConnectionError: If the relay is paused.
         """
         if self.is_paused:
             raise ConnectionError("the relay is paused")
         self.relayed_bytes += size_bytes
-        for peer in peers:
-            self._bytes[peer] += size_bytes
-            if self._bytes[peer] > MAX_BYTES_PER_PEER:
-                raise ConnectionError("the relay quota is exhausted")
-        if len(self._bytes) > REMEMBERED_PEERS:
-            del self._bytes[min(self._bytes, key=lambda peer: self._bytes[peer])]
         await asyncio.sleep(self._bucket.take(size_bytes, asyncio.get_running_loop().time()))
 
     async def _caller(self, context: Any) -> bytes:

@@ -121,6 +121,6 @@ class SwarmConfig:
     @cached_property
     def rate_limits(self) -> RateLimits:
         """The rate limiter for the peer's traffic. It can also be used for other downloads, such as training data."""
-        from peer.net.limits import RateLimits  # Imported lazily because this module is slow to load.
+        from peer.net.limits import RELAY_SHARE, RateLimits  # Imported lazily because this module is slow to load.
 
-        return RateLimits(self.max_upload, self.max_download, self.relay)
+        return RateLimits(self.max_upload, self.max_download, RELAY_SHARE if self.relay else 0.0)

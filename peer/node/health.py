@@ -11,6 +11,7 @@ from cachetools import LRUCache
 from peer.events import Activity, Alarm, ReachabilityChange
 from peer.membership.member_list import MemberList
 from peer.net.addresses import location_of
+from peer.net.base import describe_overload
 from peer.net.dht_time import clock_warning
 from peer.net.records.liveness import is_fresh
 from peer.net.records.summary import check_partner
@@ -66,11 +67,11 @@ class HealthMonitor:
     Durations are sums of the intervals passed to `check`, so the time during which a process is suspended is excluded.
 
     Args:
-        names_members: Whether to log each member when it is first seen, as the organizer's peer does.
+        is_organizer: Whether to log each member when it is first seen, and to report overloaded relays.
     """
 
-    def __init__(self, members: MemberList, events: EventLog, names_members: bool = False) -> None:
-        self._names_members = names_members
+    def __init__(self, members: MemberList, events: EventLog, is_organizer: bool = False) -> None:
+        self._is_organizer = is_organizer
         self._named = LRUCache[str, None](MAX_NAMED)
         self._members = members
         self._events = events
@@ -97,8 +98,10 @@ class HealthMonitor:
         if phase.is_active and components is not None:
             self._check_exchanges(components, interval_s)
             self.check_network()
-            if self._names_members:
+            if self._is_organizer:
                 self._name_members()
+            if self._is_organizer or components.replica.is_auxiliary:
+                self._set_alarm("relay", describe_overload(self._members.network), "no relay is overloaded anymore")
 
     def _report_activity(self, phase: Phase, components: Components | None, interval_s: float) -> None:
         if phase is Phase.PAUSED:  # A `pause` event gives the reason.

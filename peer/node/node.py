@@ -107,7 +107,7 @@ class Node:
         self.end: Stop | None = None
         self._availability = Availability(config, home)
         self._gate = Gate(self._check_available, self._report_pause)
-        self._health = HealthMonitor(self.members, events, names_members=is_organizer(home, run))
+        self._health = HealthMonitor(self.members, events, is_organizer=is_organizer(home, run))
         self._requests = RequestServer(run, self.members, events, self._check_active)
         self._changed = Notifier()  # The member list or the replica's status has changed.
         self._amendment = Amendment()

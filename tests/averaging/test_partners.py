@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.averaging.partners import BUSY_REST_S, LONGEST_REST_S, RELAYED_EVERY, Backoff, PeerScores, choose_partner
+from peer.averaging.partners import BUSY_REST_S, LONGEST_REST_S, Backoff, PeerScores, choose_partner
 from peer.errors import Refusal
 from peer.net.records.member import Member
 
@@ -23,16 +23,6 @@ def chosen(
     members: list[Member], scores: PeerScores | None = None, now_s: float = NOW_S, seed: int = 0
 ) -> Member | Refusal:
     return choose_partner(members, "me", 5, 3, PeerScores() if scores is None else scores, now_s, Random(seed))
-
-
-def test_peers_that_need_a_relay_are_chosen_rarely_unless_there_are_no_others() -> None:
-    scores = PeerScores()
-    scores.record_route("anna", is_relayed=True)
-    picks = [chosen([ANNA, BEN], scores, seed=seed) for seed in range(800)]
-    assert 0.3 < picks.count(ANNA) / (800 / 2 / RELAYED_EVERY) < 3  # half of those cases in which both are considered
-    assert chosen([ANNA], scores) == ANNA
-    scores.record_route("anna", is_relayed=False)
-    assert {chosen([ANNA, BEN], scores, seed=seed) for seed in range(20)} == {ANNA, BEN}
 
 
 def test_failure_backoff_doubles_from_2_seconds_to_5_minutes_without_a_ban() -> None:

@@ -106,6 +106,6 @@ async def test_a_peer_on_a_fast_connection_uploads_as_much_as_its_limit_allows(t
 
 
 @pytest.mark.slow
-async def test_exchanges_through_a_relay_are_limited_far_below_the_allowance(tmp_path: Path) -> None:
-    bits_per_s, _ = await measure(tmp_path, Uplink(20e6), Uplink(20e6), kind=RelayedNetwork)
-    assert 0.5e6 < bits_per_s < 2.2e6  # the offers of both peers
+async def test_a_peer_uploads_its_allowance_through_a_relay(tmp_path: Path) -> None:
+    bits_per_s, _ = await measure(tmp_path, Uplink(10e6), Uplink(10e6), kind=RelayedNetwork)
+    assert 0.75 * 5e6 < bits_per_s < 1.1 * 5e6

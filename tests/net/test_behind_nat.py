@@ -12,8 +12,10 @@ from typing import Any
 import pytest
 
 from peer.net.addresses import LOOPBACK
+from peer.net.base import describe_overload
 from peer.net.client import ClientOptions, connect
 from peer.net.identity import Identity
+from peer.net.limits import RateLimits
 from peer.net.network import RELAYS, Endpoint, InternetNetwork
 from tests.net.discovery import record_of, wait_until
 from tests.net.streams import HELLO, S, ask, echo
@@ -32,12 +34,12 @@ async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     nodes: list[InternetNetwork] = []
     async with AsyncExitStack() as stack:
 
-        async def start(**options: Any) -> InternetNetwork:
+        async def start(limits: RateLimits | None = None, **options: Any) -> InternetNetwork:
             home = tmp_path / str(len(nodes))
             endpoint = Endpoint(
                 nodes[0].bootstraps[:1] if nodes else (), listen=LOOPBACK, port_mapping=False, **options
             )
-            nodes.append(node := InternetNetwork(Identity.load(home), home, endpoint))
+            nodes.append(node := InternetNetwork(Identity.load(home), home, endpoint, limits))
             stack.push_async_callback(node.close)
             await node.start(echo)
             await wait_until(lambda: knows_relay(nodes[0]))
@@ -125,3 +127,39 @@ async def test_relayed_and_dht_traffic_count_toward_the_quota(
     for _ in range(20):
         await ann.publish(record_of(ann))
     assert ann.transferred_bytes - before_bytes > 20 * len((await ann.members("run"))[0].signed)
+
+
+@pytest.mark.slow
+async def test_peers_move_to_the_relay_of_their_bootstrap_node_when_it_is_back(start: StartNetwork) -> None:
+    public = await start()
+    for _ in range(2):
+        await start()
+
+    async def knows_all() -> bool:
+        return len(await public._relays()) == 2
+
+    await wait_until(knows_all)
+    public._relay.is_open = False
+    ann = await start(announce=CLOSED)
+    public_key = public.addresses[0].partition("@")[0]
+    assert [each.endswith(public_key) for each in ann.addresses] == [False, False]
+    public._relay.is_open = True
+    ann._monitor._relay_lost.set()  # Measure again.
+    await wait_until(lambda: [each.endswith(public_key) for each in ann.addresses] == [True, False])
+
+
+@pytest.mark.slow
+async def test_peers_learn_that_the_relay_of_their_bootstrap_node_is_overloaded(
+    start: StartNetwork, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("peer.net.nat_traversal.PUNCH_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("peer.net.limits.LOAD_MEMORY_S", 1.0)
+    await start(RateLimits(2e6, relay_share=1.0))
+    ann, ben = await start(announce=CLOSED), await start(announce=CLOSED)
+    assert not describe_overload(ann)
+    stream = await ann.dial(ben.addresses[0], S)
+    async with asyncio.timeout(120):
+        while "2 Mbit/s" not in describe_overload(ann):
+            await ask(stream, type(HELLO)(ticket=bytes(100_000)))
+            await ann._relays()
+    await stream.close()

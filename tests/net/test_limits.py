@@ -18,6 +18,7 @@ from peer.net.limits import (
     MAX_STREAMS_PER_PEER,
     REMEMBERED_PEERS,
     ConnectionLimiter,
+    LoadMonitor,
     RateLimits,
     TokenBucket,
 )
@@ -149,8 +150,26 @@ def test_a_busy_peer_is_remembered_among_many_others() -> None:
 
 
 def test_a_peer_relays_with_a_quarter_of_its_upload_limit() -> None:
-    rates = [RateLimits(), RateLimits(max_upload=8e6), RateLimits(relay=False)]
-    assert [each.relay_bits_per_s for each in rates] == [20e6, 2e6, 0.0]
+    limits = [RateLimits(), RateLimits(max_upload=2e9), RateLimits(relay_share=0.0)]
+    assert [each.relay_bits_per_s(is_server=False) for each in limits] == [5e6, 500e6, 0.0]
+    assert [each.relay_bits_per_s(is_server=True) for each in limits] == [200e6, 500e6, 0.0]
+
+
+def test_only_a_lasting_load_is_an_overload() -> None:
+    monitor = LoadMonitor(8e6)
+    total_bytes = now_s = 0
+    for minutes, load, is_overloaded in (
+        (3, 1.0, False),
+        (60, 0.6, False),
+        (10, 0.8, True),
+        (60, 0.6, True),
+        (5, 0.2, False),
+    ):
+        for _ in range(minutes):
+            now_s += 60
+            total_bytes += int(60e6 * load)
+            monitor.update(total_bytes, now_s)
+        assert monitor.is_overloaded == is_overloaded
 
 
 # ---------------------------------------------------------------- rate limits of a transport

@@ -244,14 +244,14 @@ async def test_one_peer_cannot_exhaust_the_calls_of_a_relay(monkeypatch: pytest.
             await connection.close()
 
 
-async def test_relay_quota_resets_daily() -> None:
-    async with node() as hub, node() as ann, node() as ben, registered(ben, hub) as address:
-        hub.relay._forget_bytes_s = asyncio.get_running_loop().time() + S
-        hub.relay._bytes[next(iter(hub.relay._registered))] = relay.MAX_BYTES_PER_PEER
-        with pytest.raises(Unreachable):
-            await ann.traversal.dial(address, S)
-        hub.relay._forget_bytes_s = 0.0
-        await (await ann.traversal.dial(address, S)).close()
+async def test_traffic_follows_a_peer_to_another_relay() -> None:
+    async with node() as first, node() as second, node() as ann, node() as ben:
+        for hub in (first, second):
+            async with registered(ben, hub) as address:
+                stream = await ann.traversal.dial(address, S)
+                assert await ask(stream, LARGE) == LARGE
+                await stream.close()
+            assert hub.relay.relayed_bytes > 2 * LARGE.ByteSize()
 
 
 async def test_disabled_relay_refuses_registration_but_dials_back() -> None:

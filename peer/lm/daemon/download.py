@@ -157,5 +157,5 @@ def client_options(run: Manifest, config: SwarmConfig, home: Home | None) -> Cli
     identity = config.link.identity if config.link else None
     if home and not identity and AmendmentStore(run, home.amendment(run.run_id)).current.access.is_invitation_only:
         identity = Identity.load(home.path)
-    limits = RateLimits(config.max_upload, config.max_download, relay=False)
+    limits = RateLimits(config.max_upload, config.max_download, relay_share=0.0)
     return ClientOptions(bootstraps, limits, identity, secret=run.link().secret)

@@ -14,12 +14,13 @@ class Claims:
 
     Attributes:
         loss: Mean loss over the last round, in nats per token.
-        up_bits_per_s: Highest recent upload rate, capped at the user's limit.
+        up_bits_per_s: Highest recent upload rate, capped at the user's limit. For a relay, its maximum rate.
         partners: Ids of the peer's current partners.
         state: See `Member.summary`.
         work: The peer's own work since it first joined the run, in `Run.unit`.
         step_work: Mean work per inner step in the last round, in `Run.unit`.
         sweep_s: Measured time in which the peer exchanges the whole model once, in seconds.
+        is_overloaded: In the record of a relay, whether it slows down the peers that depend on it.
     """
 
     loss: float | None = None
@@ -30,6 +31,7 @@ class Claims:
     work: int = 0
     step_work: float | None = None
     sweep_s: float | None = None
+    is_overloaded: bool = False
 
 
 @dataclass(frozen=True)
