@@ -35,7 +35,7 @@ from peer.net.records.member import Member
 REPLACED = 0.1
 """Fraction of nodes that are killed and replaced."""
 
-RENEW_S, LOOK_UP_S, SYNC_S = 25.0, 8.0, 5.0
+RENEW_S, LOOK_UP_S, SYNC_S = 25.0, 8.0, 1.0
 """Intervals at which a node stores its record, looks up another one, and checks its neighbors."""
 
 STARTS = 3
@@ -126,7 +126,7 @@ class Swarm:
             self._work(peer)
 
     def _work(self, peer: Peer) -> None:
-        jobs = ((RENEW_S, self._renew), (LOOK_UP_S, self._look_up), (SYNC_S, lambda peer: peer.node.sync_clock()))
+        jobs = ((RENEW_S, self._renew), (LOOK_UP_S, self._look_up), (SYNC_S, lambda peer: peer.node.check_neighbors()))
         peer.tasks = [asyncio.create_task(self._repeat(every_s, job, peer)) for every_s, job in jobs]
 
     async def _repeat(self, every_s: float, job: Any, peer: Peer) -> None:

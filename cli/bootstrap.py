@@ -52,9 +52,7 @@ async def _serve(config: Config) -> None:
     home = Home(config.home)
     with home.lock("", ""):
         identity = Identity.load(home.path)
-        endpoint = replace(
-            config.endpoint, dht_first=True, lan=False, secret=config.link.secret if config.link else None
-        )
+        endpoint = replace(config.endpoint, dht_first=True, lan=False, secret=config.link.secret if config.link else "")
         network = InternetNetwork(identity, home.path, endpoint, RateLimits(config.max_upload, relay_share=1.0))
         try:
             await network.start(refuse_stream)

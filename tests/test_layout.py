@@ -48,6 +48,7 @@ PURE_MODULES = [
     "peer.membership.shards",
     "peer.monitoring.upload",
     "peer.net.dht_keys",
+    "peer.net.records.archive",
     "peer.net.records",
     "peer.net.tickets",
     "peer.net.version",

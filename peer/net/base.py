@@ -8,10 +8,10 @@ implementations pass the same contract tests.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, Protocol, TypeVar
 
 from peer.errors import Refusal, Unreachable
 from peer.net.addresses import location_of
@@ -21,11 +21,16 @@ from peer.net.proxy import describe_proxy
 from peer.net.records.member import Claims as Claims
 from peer.net.records.member import Member as Member
 from peer.net.wire.peer_pb2 import Abort, Message
+from peer.system.tasks import task_group
 from peer.system.units import rate
+
+T = TypeVar("T")
 
 LONGEST_LIFE_S = 300.0
 """Maximum lifetime of a DHT value, in seconds. Values with a longer remaining lifetime are ignored."""
 
+STAGGER_S = 0.5
+STRAGGLER_S = 1.0
 REFUSAL_TIMEOUT_S = 15.0
 DIAL_S = 10.0
 """Timeout for connecting to a peer, in seconds.
@@ -106,6 +111,28 @@ async def dial_any(network: Network, addresses: Sequence[str]) -> Stream:
         with suppress(Unreachable):
             return await network.dial(address, DIAL_S)
     return await network.dial(last, DIAL_S)
+
+
+async def find_responsive(candidates: Sequence[T], probe: Callable[[T], Awaitable[bool]], count: int) -> list[T]:
+    """Return up to `count` candidates whose probe succeeds, without waiting for those that have vanished.
+
+    As in Happy Eyeballs (RFC 8305), the probes are staggered: `count` more of them start every `STAGGER_S` seconds.
+    Once one has succeeded, the others have `STRAGGLER_S` seconds left. A probe must have its own timeout.
+    """
+    found: list[T] = []
+
+    async def attempt(candidate: T, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
+        if await probe(candidate) and len(found) < count and not deadline.expired():
+            found.append(candidate)
+            end_s = deadline.when() or asyncio.get_running_loop().time() + STRAGGLER_S
+            deadline.reschedule(0.0 if len(found) == count else end_s)
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(None) as deadline, task_group() as group:
+            for index, candidate in enumerate(candidates):
+                group.create_task(attempt(candidate, index // count * STAGGER_S))
+    return found
 
 
 @asynccontextmanager
@@ -199,6 +226,17 @@ Serve = Callable[[IncomingStream], Awaitable[None]]
 """Callback that handles an incoming stream. The stream is closed when the callback returns."""
 
 
+class Access(Protocol):
+    """The part of `peer.run.access.AccessList` that a network applies."""
+
+    @property
+    def auxiliaries(self) -> Mapping[str, str]:
+        """The multiaddr of each auxiliary peer by its id, including dismissed ones."""
+
+    def check(self, peer_id: str) -> Refusal | None:
+        """Return a refusal if a peer is excluded."""
+
+
 class Network(Protocol):
     """Interface for discovering peers and opening streams to them."""
 
@@ -209,8 +247,8 @@ class Network(Protocol):
             ConfigError: If a port is already in use.
         """
 
-    def add_bootstraps(self, addresses: Sequence[str]) -> None:
-        """Stay connected to further DHT nodes, given as multiaddrs. They may be offline at first."""
+    def set_access(self, access: Access) -> None:
+        """Stay connected to the auxiliary peers, and treat excluded peers as strangers."""
 
     def set_paused(self, is_paused: bool) -> None:
         """Stop or resume forwarding traffic and storing records for other peers."""
@@ -257,7 +295,7 @@ class Network(Protocol):
     def now(self) -> float:
         """Return the DHT's current time as a Unix timestamp.
 
-        This time determines when records expire and is independent of this machine's clock.
+        This time determines when records expire. It is the system clock, unless that differs from a bootstrap node's.
         """
 
     async def publish(self, member: Member) -> bool:

@@ -7,6 +7,9 @@ belongs to the given key.
 
 Only a *server* stores values. A node that cannot be dialed is a *client*, because nobody could read what it stores.
 
+A node also *checks in* with its bootstrap nodes, to read their time (`peer.net.dht_time`) and to leave its last record
+with them (`peer.net.records.archive`).
+
 The node recovers from failures automatically. If p2pd exits, it is restarted with the same key and port. Connections to
 unreachable bootstrap nodes are retried. The addresses of other nodes are saved, so that a swarm survives the loss of
 its bootstrap nodes.
@@ -24,26 +27,27 @@ import math
 import random
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.net.addresses import Multiaddr, location_of, parse_address, parse_multiaddr, with_key
-from peer.net.base import LONGEST_LIFE_S, BootstrapFailure, Claims, Member, cancel_tasks
+from peer.net.base import LONGEST_LIFE_S, BootstrapFailure, Claims, Member, cancel_tasks, find_responsive
 from peer.net.dht_keys import SwarmSize, key_of
-from peer.net.dht_time import DhtClock
-from peer.net.hivemind_node import STARTUP_TIMEOUT_S, Credentials, HivemindNode
+from peer.net.dht_time import TOLERANCE_S, DhtClock
+from peer.net.hivemind_node import RPC_TIMEOUT_S, STARTUP_TIMEOUT_S, HivemindNode
 from peer.net.identity import Identity, peer_id_of, verify
 from peer.net.lookup import look_up
-from peer.net.records.liveness import LIFE_S
+from peer.net.records.archive import MAX_RECORDS_PER_RUN, RecordArchive
+from peer.net.records.liveness import LIFE_S, RETENTION_S
 from peer.net.records.summary import StateSummary
 from peer.net.records.token_count import MAX_TOKENS
 from peer.net.tickets import PEER_ID
 from peer.net.version import PROTOCOL, Version
-from peer.net.wire.peer_pb2 import Record, SignedRecord
-from peer.system import files
+from peer.net.wire.peer_pb2 import CheckInRequest, CheckInResponse, Record, SignedRecord
+from peer.system import files, runtime
 from peer.system.tasks import start_service
 
 ENVELOPE = 2
@@ -180,20 +184,26 @@ def _check(record: Record) -> None:
         raise ProtocolError("bad-record", str(error)) from error
 
 
-CLOCK_SLACK_S = 60.0
+MAX_LIFE_S = LONGEST_LIFE_S + 60.0
+"""Longest remaining lifetime of a valid record, with a margin for the difference between two clocks."""
 
+CHECK_IN_S = 20.0
+ARCHIVE_S = 120.0
+"""Interval at which a peer sends its record to the bootstrap nodes, and at which they write their archives."""
+
+ARCHIVE_FILE = "archived-records"
 KNOWN_FILE = "known-peers.txt"
 MAX_KNOWN = 32
 MERGE_PEERS = 2
 """Number of known nodes outside the routing table that are contacted periodically to repair network partitions."""
 
 JOIN_TIMEOUT_S = 5.0
-STRAGGLER_S = 1.0
-"""Time for which a node waits for further nodes once one has answered. The others are tried again later."""
-
 ANSWER_TIMEOUT_S = 15.0
 READ_TIMEOUT_S = 8.0
 TICK_S = 1.0
+PING_S = 20.0
+"""Mean interval between pings of one neighbor. It is longer if that would take more than one ping per tick."""
+
 RETRY_S = 5.0
 MAX_RETRY_S = 60.0
 
@@ -213,7 +223,7 @@ def dht_key(signed: bytes, expires_s: float, now_s: float) -> tuple[str, str] | 
         expires_s: Expiry time of the DHT value, which must equal the expiry time of the record.
         now_s: The DHT's current Unix time.
     """
-    if expires_s > now_s + LONGEST_LIFE_S + CLOCK_SLACK_S:
+    if expires_s > now_s + MAX_LIFE_S:
         return None
     member = verified_record(signed) or verified_record(signed, envelope_only=True)
     return (_record_key(member), member.peer_id) if member and member.expires_s == expires_s else None
@@ -243,7 +253,7 @@ class Dht:
         announce: Host and port (0 for the node's own port) to advertise instead of this machine's addresses.
         retry_s: Initial delay between reconnection attempts, in seconds.
         clock: Source of DHT time.
-        secret: See `peer.net.network.Endpoint`.
+        is_member: Returns whether a record belongs in the archive.
         is_server: Whether the node starts as a server. See `set_server`.
     """
 
@@ -254,19 +264,28 @@ class Dht:
         announce: tuple[str, int] | None = None,
         retry_s: float = RETRY_S,
         clock: DhtClock | None = None,
-        secret: str | None = "",
+        is_member: Callable[[Member], bool] = lambda _: True,
         is_server: bool = True,
     ) -> None:
         self.is_server = is_server
-        self._secret = secret
+        self._is_member = is_member
+        self._archive = RecordArchive(self._is_retained)
+        self._saved: list[bytes] = []
+        self._archive_due_s: dict[str, float] = {}  # by run id
+        self._bootstrap_ids: dict[str, str] = {}  # by the node's key
+        self._reached: set[Multiaddr] = set()
         self._home = home
-        self._bootstraps = [parse_multiaddr(text) for text in bootstraps]
+        self._configured = [parse_multiaddr(text) for text in bootstraps]
+        self._auxiliaries: Sequence[Multiaddr] = ()
+        self._dismissed: set[str] = set()
+        self._own_key = ""
         self.port = 0
         self._listen: str | None = None
         self._random = random.Random()
         self._announce = announce
         self._retry_s = retry_s
         self._clock = clock or DhtClock()
+        self._checked_s = self.now()
         self._node: HivemindNode | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._earlier_bytes = 0
@@ -286,12 +305,20 @@ class Dht:
         self._listen = listen
         identity = Identity.load(self._home)
         self._key = identity.dht_key()
-        self._credentials = Credentials(
-            identity.peer_id, self._secret, frozenset(each.key for each in self._bootstraps)
-        )
+        self._own_key = identity.dht_id
+        self._peer_id = identity.peer_id
+        with contextlib.suppress(OSError, DecodeError):
+            self._saved = list(CheckInResponse.FromString((self._home / ARCHIVE_FILE).read_bytes()).records)
+        for record in filter(None, map(verified_record, self._saved)):
+            self._archive.add(record)
         self._known = read_known(self._home / KNOWN_FILE)
         await self._start_node()
-        self._tasks = [start_service(self._watch()), start_service(self._sync_clock_forever())]
+        self._tasks = [
+            start_service(self._watch()),
+            start_service(self._watch_neighbors()),
+            start_service(_repeat(CHECK_IN_S, self._sync_clock)),
+            start_service(_repeat(ARCHIVE_S, self._save_archive)),
+        ]
 
     def now(self) -> float:
         """Return the DHT's Unix time, which is used for record expiry."""
@@ -305,8 +332,13 @@ class Dht:
     @property
     def bootstraps(self) -> list[Multiaddr]:
         """The addresses of the bootstrap nodes, starting with those that have answered."""
-        reached = self._node.reached if self._node else set()
-        return sorted(self._bootstraps, key=lambda each: each not in reached)
+        return sorted(self._bootstraps, key=lambda each: each not in self._reached)
+
+    @property
+    def _bootstraps(self) -> list[Multiaddr]:
+        """The nodes of the join link and then the auxiliary peers. A dismissed one is used only for lack of others."""
+        others = [each for each in dict.fromkeys([*self._configured, *self._auxiliaries]) if each.key != self._own_key]
+        return [each for each in others if each.key not in self._dismissed] or others
 
     @property
     def transferred_bytes(self) -> int:
@@ -333,7 +365,7 @@ class Dht:
     @property
     def bootstrap_ids(self) -> Collection[str]:
         """The peer ids of the bootstrap nodes that have answered."""
-        return list(self._node.bootstrap_ids.values()) if self._node else []
+        return list(self._bootstrap_ids.values())
 
     def swarm_size(self, run_id: str) -> SwarmSize:
         """Return the number of live peers in a run, as estimated by `members`."""
@@ -367,12 +399,14 @@ class Dht:
         if self._node is not None:
             await self._join(self._node, [address])
 
-    def add_bootstrap(self, address: Multiaddr) -> None:
-        """Connect to another bootstrap node now, and keep retrying whenever it is not connected."""
-        if address not in self._bootstraps and (self._node is None or address.key != self._node.key):
-            self._bootstraps.append(address)
-            if self._node is not None:
-                self._tasks.append(start_service(self.join(address)))
+    def set_auxiliaries(self, appointed: Sequence[Multiaddr], dismissed: Sequence[Multiaddr]) -> None:
+        """Use the appointed nodes as bootstrap nodes from now on, and stop dialing the dismissed ones."""
+        before = self._bootstraps
+        keys = self._dismissed | {each.key for each in (*dismissed, *self._auxiliaries)}
+        self._dismissed = keys - {each.key for each in appointed}
+        self._auxiliaries = appointed
+        if self._node is not None:
+            self._tasks += [start_service(self.join(each)) for each in self._bootstraps if each not in before]
 
     async def close(self) -> None:
         """Stop the node and its child process.
@@ -382,6 +416,7 @@ class Dht:
         tasks, self._tasks = self._tasks, []
         await cancel_tasks(tasks)
         if self._node is not None:
+            await self._save_archive()
             await self._save_known(self._node)
         await self._stop_node()
 
@@ -399,13 +434,12 @@ class Dht:
             # This timeout is needed because hivemind's timeout covers only part of the startup sequence.
             async with asyncio.timeout(STARTUP_TIMEOUT_S):
                 node = await HivemindNode.start(
-                    self._key, self.port, self._announce, value_key, self._clock, self._listen, self._credentials
+                    self._key, self.port, self._announce, value_key, self._clock, self._listen, self._answer
                 )
         except TimeoutError:
             raise Unreachable(f"p2pd did not start on this machine within {STARTUP_TIMEOUT_S:g} s; try again") from None
         self.port = node.port
         self.multiaddrs = node.multiaddrs
-        self._bootstraps = [address for address in self._bootstraps if address.key != node.key]
         node.set_server(self.is_server)
         self._node = node
         await self._join(node, self._bootstraps)
@@ -413,14 +447,16 @@ class Dht:
     async def _join(self, node: HivemindNode, addresses: Sequence[Multiaddr]) -> None:
         """Connect to the given nodes, falling back to previously known nodes if the routing table remains empty."""
         missing = [address for address in addresses if address.key not in node.neighbors]
-        if not await _connect(node, missing) and not node.neighbors:
+        if reached := await _connect(node, missing):
+            self._reached |= reached.intersection(self._bootstraps)
+            await self._sync_clock()
+        elif not node.neighbors:
             await _connect(node, self._unconnected(node))
-        await node.sync_clock()
 
     def _unconnected(self, node: HivemindNode) -> list[Multiaddr]:
         """Return the known nodes that are missing from the routing table."""
         remembered = [parse_multiaddr(text) for text in dict.fromkeys([*self._record_nodes, *self._known])]
-        return [address for address in remembered if address.key not in {node.key, *node.neighbors}]
+        return [address for address in remembered if address.key not in {node.key, *node.neighbors, *self._dismissed}]
 
     async def _watch(self) -> None:
         """Monitor the node until cancelled, restarting it after a failure and restoring lost connections."""
@@ -458,17 +494,16 @@ class Dht:
                 break
         return await node.neighbor_addresses(ANSWER_TIMEOUT_S) is not None
 
-    async def _sync_clock_forever(self) -> None:
-        """Periodically synchronize the clock with neighbors and save the addresses of new ones until cancelled.
-
-        Nodes can find each other's records only after they agree on the time.
-        """
+    async def _watch_neighbors(self) -> None:
+        """Forget the neighbors that have vanished, and save the addresses of new ones, until cancelled."""
         seen: frozenset[str] = frozenset()
         while True:
             await asyncio.sleep(TICK_S)
             if (node := self._node) is None:
                 continue
-            await node.sync_clock()
+            self._check_clock(node)
+            if self._random.random() < len(node.neighbors) * TICK_S / PING_S:
+                await node.check_neighbors()
             if node.neighbors - seen and len(self._known) < MAX_KNOWN:
                 # Save new neighbors immediately, because the node through which they were discovered may disconnect at
                 # any time.
@@ -488,6 +523,62 @@ class Dht:
             return False
         return await self._node.store(_record_key(member), member.peer_id, signed, member.expires_s)
 
+    async def archive(self, signed: bytes) -> None:
+        """Leave a record with this node and the bootstrap nodes, if that is due or if the record is a tombstone."""
+        member = open_record(signed)
+        self._archive.add(member)
+        is_due = not member.addresses or runtime.uptime() >= self._archive_due_s.get(member.run_id, 0.0)
+        if is_due and await self._check_in(CheckInRequest(record=signed)):
+            self._archive_due_s[member.run_id] = runtime.uptime() + ARCHIVE_S
+
+    async def last_records(self, run_id: str) -> list[Member]:
+        """Return the latest record of each peer in the archives of this node and the bootstrap nodes."""
+        found = self._archive.find(run_id)
+        for response in (await self._check_in(CheckInRequest(run_id=run_id), READ_TIMEOUT_S)).values():
+            records = map(verified_record, response.records[:MAX_RECORDS_PER_RUN])
+            found += [each for each in records if each and each.run_id == run_id and self._is_retained(each)]
+        return list({each.peer_id: each for each in sorted(found, key=lambda each: each.expires_s)}.values())
+
+    async def _check_in(self, request: CheckInRequest, timeout_s: float = RPC_TIMEOUT_S) -> dict[str, CheckInResponse]:
+        """Call the connected bootstrap nodes, and return their responses by key, in the order of the join link."""
+        if (node := self._node) is None:
+            return {}
+        connected = node.neighbors - self._dismissed
+        keys = dict.fromkeys(each.key for each in self._bootstraps if each.key in connected)
+        responses = await asyncio.gather(*(node.check_in(key, request, timeout_s) for key in keys))
+        return {key: response for key, response in zip(keys, responses, strict=True) if response is not None}
+
+    def _answer(self, request: CheckInRequest) -> CheckInResponse:
+        if (record := verified_record(request.record)) is not None:
+            self._archive.add(record)
+        records = [each.signed for each in self._archive.find(request.run_id)]
+        return CheckInResponse(peer_id=self._peer_id, time_s=self.now(), records=records)
+
+    async def _sync_clock(self) -> None:
+        """Measure the offset to the first bootstrap node that answers."""
+        began_s = runtime.uptime()
+        responses = await self._check_in(CheckInRequest())
+        self._bootstrap_ids |= {key: each.peer_id for key, each in responses.items()}
+        if responses and self._node is not None:
+            self._clock.correct(next(iter(responses.values())).time_s, runtime.uptime() - began_s)
+            self._check_clock(self._node)
+
+    def _check_clock(self, node: HivemindNode) -> None:
+        if self.now() < self._checked_s - 2 * TOLERANCE_S:
+            node.clear_storage()
+        self._checked_s = self.now()
+
+    def _is_retained(self, record: Member) -> bool:
+        return -RETENTION_S < record.expires_s - self.now() <= MAX_LIFE_S and self._is_member(record)
+
+    async def _save_archive(self) -> None:
+        self._archive.prune()
+        if (records := [each.signed for each in self._archive]) != self._saved:
+            with contextlib.suppress(OSError):
+                data = CheckInResponse(records=records).SerializeToString()
+                await asyncio.to_thread(files.write_atomically, self._home / ARCHIVE_FILE, data)
+                self._saved = records
+
     async def _save_known(self, node: HivemindNode) -> None:
         fresh = [str(address) for address in await node.neighbor_addresses(1.0) or ()]
         known = list(dict.fromkeys([*fresh, *self._record_nodes, *self._known]))[:MAX_KNOWN]
@@ -497,17 +588,15 @@ class Dht:
                 files.write_atomically(self._home / KNOWN_FILE, "".join(f"{line}\n" for line in known).encode("ascii"))
 
 
-async def _connect(node: HivemindNode, addresses: Iterable[Multiaddr]) -> bool:
-    """Connect to nodes concurrently, and return whether any of them has answered."""
-    attempts = [asyncio.create_task(node.connect(address, JOIN_TIMEOUT_S)) for address in addresses]
-    try:
-        for attempt in asyncio.as_completed(attempts):
-            if await attempt:
-                await asyncio.wait(attempts, timeout=STRAGGLER_S)
-                return True
-        return False
-    finally:
-        await cancel_tasks(attempts)
+async def _connect(node: HivemindNode, addresses: Sequence[Multiaddr]) -> set[Multiaddr]:
+    """Connect to nodes concurrently, and return those that have answered. The others are tried again later."""
+    return set(await find_responsive(addresses, lambda each: node.connect(each, JOIN_TIMEOUT_S), len(addresses)))
+
+
+async def _repeat(interval_s: float, work: Callable[[], Awaitable[None]]) -> None:
+    while True:
+        await asyncio.sleep(interval_s)
+        await work()
 
 
 def read_known(path: Path) -> list[str]:

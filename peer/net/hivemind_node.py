@@ -15,6 +15,7 @@ import functools
 import logging
 import math
 import os
+import random
 import re
 import signal
 import socket
@@ -35,11 +36,12 @@ from peer.net.addresses import Multiaddr, format_transport, parse_multiaddr
 from peer.net.base import cancel_tasks
 from peer.net.dht_time import DhtClock
 from peer.net.hivemind_import import import_hivemind
-from peer.net.tickets import has_ticket, make_ticket
+from peer.net.wire.peer_pb2 import CheckInRequest, CheckInResponse
 from peer.system import files
 
 logger = logging.getLogger(__name__)
 
+CHECK_IN = "peerloom.CheckIn"
 PORTS_FILE = "ports"
 
 PREFERRED_PORTS = range(20000, 32000, 2)
@@ -255,32 +257,11 @@ async def stop_p2pd(p2p: Any) -> None:
     p2p._terminate()
 
 
-@dataclasses.dataclass(frozen=True)
-class Credentials:
-    """What a node tells about itself in its answer to a ping, and whose time it believes.
-
-    Attributes:
-        peer_id: Id of the peer that runs the node.
-        secret: See `peer.net.network.Endpoint`.
-        bootstraps: Keys of the node's bootstrap nodes.
-    """
-
-    peer_id: str = ""
-    secret: str | None = dataclasses.field(default="", repr=False)
-    bootstraps: frozenset[str] = frozenset()
-
-    def is_time_source(self, key: str, ticket: bytes) -> bool:
-        """Return whether the node with this key and ticket may set the clock."""
-        return key in self.bootstraps or (self.secret is not None and has_ticket(self.secret, key, ticket))
-
-
 class HivemindNode:
     """A running DHT node, created by `start`. The node cannot be used after `stop` is called or p2pd exits.
 
     Attributes:
         wrong_keys: Maps each address at which another node answered the last connection attempt to that node's key.
-        bootstrap_ids: Maps the key of each bootstrap node that has answered to the id of the peer that runs it.
-        reached: The addresses of bootstrap nodes that have answered.
     """
 
     def __init__(self, p2p: Any, dht: Any, port: int, clock: DhtClock, cleanup: AsyncExitStack) -> None:
@@ -290,8 +271,6 @@ class HivemindNode:
         self.pid: int = p2p._child.pid
         self.multiaddrs: tuple[str, ...] = tuple(f"{address}/p2p/{self.key}" for address in p2p._visible_maddrs)
         self.wrong_keys: dict[Multiaddr, str] = {}
-        self.bootstrap_ids: dict[str, str] = {}
-        self.reached: set[Multiaddr] = set()
         self._io_bytes = 0
         self._p2p = p2p
         self._cleanup = cleanup
@@ -311,7 +290,7 @@ class HivemindNode:
         value_key: ValueKey,
         clock: DhtClock,
         listen: str | None = None,
-        credentials: Credentials | None = None,
+        answer: Callable[[CheckInRequest], CheckInResponse] = lambda _: CheckInResponse(),
     ) -> HivemindNode:
         """Start a node.
 
@@ -320,14 +299,18 @@ class HivemindNode:
             port: TCP port to listen on. If 0, a free port is selected.
             announce: Host and port to advertise instead of this machine's addresses.
             value_key: Validation function. A value is accepted only under the key that this function returns.
-            clock: Clock that determines when values expire. The clock is synchronized by `sync_clock`.
+            clock: Clock that determines when values expire.
             listen: IP address to bind. If None, the node listens on all interfaces.
-            credentials: By default, the node believes all of its neighbors.
+            answer: Returns the response to another node's `check_in`.
 
         Raises:
             ConfigError: If the port is in use.
             Unreachable: If p2pd does not start.
         """
+
+        async def handle(request: CheckInRequest, context: object) -> CheckInResponse:
+            return answer(request)
+
         hivemind, _ = load_hivemind()
         with clock.use():  # the handlers of incoming requests also inherit this clock
             async with AsyncExitStack() as undo:
@@ -337,6 +320,7 @@ class HivemindNode:
                 folder = undo.enter_context(files.scratch_folder(None if fits else "/tmp"))
                 p2p, free = await start_p2pd(key, port, announce, listen, folder)
                 undo.push_async_callback(stop_p2pd, p2p)
+                await p2p.add_protobuf_handler(CHECK_IN, handle, CheckInRequest)
                 dht = await hivemind.DHTNode.create(
                     p2p=p2p,
                     node_id=hivemind.DHTID.generate(source=p2p.peer_id.to_bytes()),  # keep the node id across restarts
@@ -349,7 +333,6 @@ class HivemindNode:
                 )
                 for storage in (dht.protocol.storage, dht.protocol.cache):
                     limit_storage(storage)
-                dht.protocol.credentials = credentials or Credentials()
                 return cls(p2p, dht, free, clock, undo.pop_all())
 
     async def wait_for_exit(self, within_s: float) -> bool:
@@ -414,50 +397,46 @@ class HivemindNode:
         writer.close()
         peer = self._hivemind.PeerID.from_base58(address.key)
         await self._p2p._client.connect(peer, [self._hivemind.Multiaddr(address.transport)])
-        first = not self.neighbors
-        await self._ask_time(address.key)  # query the time before the nodes exchange stored values
-        if first and self._clock.adopt(address.key):
-            self._clear_storage()
         node_id = await self._dht.protocol.call_ping(peer)
         if node_id is None:
             return False
         await self._dht.protocol.update_routing_table(node_id, peer)
         self._dht.blacklist.register_success(peer)
-        if address.key in self._dht.protocol.credentials.bootstraps:
-            self.reached.add(address)
         await self._dht.find_nearest_nodes([self._dht.node_id])
         return True
 
-    async def sync_clock(self) -> None:
-        """Refresh outdated clock readings from neighboring nodes and adopt the median time.
+    async def check_neighbors(self) -> None:
+        """Ping a random neighbor, and all others too if it does not answer, because nodes tend to vanish together.
 
-        This method never raises.
+        Until a vanished node has been removed, it delays the lookups of all nodes that ask this one.
         """
-        with self._clock.use():
-            async with asyncio.TaskGroup() as group:
-                for key in self._clock.due_neighbors(self.neighbors):
-                    group.create_task(self._ask_time(key))
-            if self._clock.update():
-                self._clear_storage()
+        if self.neighbors and not await self.ping(random.choice(list(self.neighbors))):
+            await asyncio.gather(*map(self.ping, self.neighbors))
 
-    async def _ask_time(self, key: str) -> None:
-        """Query a node's time, and remove the node from the routing table if it does not answer."""
-        peer, protocol = self._hivemind.PeerID.from_base58(key), self._dht.protocol
+    async def ping(self, key: str) -> bool:
+        """Return whether a node answers within `RPC_TIMEOUT_S`, and remove it from the routing table otherwise."""
+        peer = self._hivemind.PeerID.from_base58(key)
+        protocol = self._dht.protocol
         # The request is empty so that the remote node does not add the sender to its routing table.
         request = import_hivemind("proto.dht_pb2").PingRequest()
-        asked_s = time.monotonic()
         try:
-            answer = await protocol.get_stub(peer).rpc_ping(request, timeout=RPC_TIMEOUT_S)
+            await protocol.get_stub(peer).rpc_ping(request, timeout=RPC_TIMEOUT_S)
         except self._failures:
             await protocol.update_routing_table(None, peer, responded=False)
-        else:
-            is_source = protocol.credentials.is_time_source(key, answer.auth.signature)
-            self._clock.record_time(key, answer.dht_time + (time.monotonic() - asked_s) / 2 if is_source else None)
-            if key in protocol.credentials.bootstraps:
-                self.bootstrap_ids[key] = answer.auth.nonce.decode(errors="replace")
+            return False
+        return True
 
-    def _clear_storage(self) -> None:
-        """Remove the values stored before a clock change, because their expiry times could mask newer values."""
+    async def check_in(self, key: str, request: CheckInRequest, timeout_s: float) -> CheckInResponse | None:
+        """Return a node's response, or None if it does not answer."""
+        peer = self._hivemind.PeerID.from_base58(key)
+        response: CheckInResponse | None = None
+        with suppress(*self._failures):
+            async with asyncio.timeout(timeout_s):
+                response = await self._p2p.call_protobuf_handler(peer, CHECK_IN, request, CheckInResponse)
+        return response
+
+    def clear_storage(self) -> None:
+        """Remove the values stored before the clock went back, because their expiry times would mask newer values."""
         for timed in (self._dht.protocol.storage, self._dht.protocol.cache, self._dht.blacklist):
             timed.clear()
 
@@ -544,14 +523,6 @@ def _limited_protocol(base: Any) -> Any:
             await self.update_routing_table(None, context.remote_id, responded=False)
         return await base.rpc_find(self, request, context)
 
-    @functools.wraps(base.rpc_ping)
-    async def rpc_ping(self: Any, request: Any, context: Any) -> Any:
-        answer = await base.rpc_ping(self, request, context)
-        # hivemind uses these fields only if it has an authorizer. libp2p authenticates the key of the ticket.
-        answer.auth.signature = make_ticket(self.credentials.secret or "", self.p2p.peer_id.to_base58())
-        answer.auth.nonce = self.credentials.peer_id.encode()
-        return answer
-
     async def call_find(self: Any, peer: Any, keys: Any) -> Any:
         found = await base.call_find(self, peer, keys)
         return found and {key: (_checked_expiry(entry), nearest) for key, (entry, nearest) in found.items()}
@@ -573,9 +544,9 @@ def _limited_protocol(base: Any) -> Any:
             if is_new:
                 self.handover = left_s - (time.monotonic() - began_s), began_s
 
-    limits = {each.__name__: each for each in (rpc_find, rpc_ping, call_find, update_routing_table)}
+    limits = {each.__name__: each for each in (rpc_find, call_find, update_routing_table)}
     # Keep the name of the base class, because RPC names are derived from it.
-    return type(base.__name__, (base,), {**limits, "credentials": Credentials(), "__module__": base.__module__})
+    return type(base.__name__, (base,), {**limits, "__module__": base.__module__})
 
 
 def _checked_expiry(entry: Any) -> Any:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from peer.errors import PeerError, Unreachable
-from peer.net.base import BootstrapFailure, Member, Reachability, Serve, Stream
+from peer.net.base import Access, BootstrapFailure, Member, Reachability, Serve, Stream
 from peer.net.dht_keys import SwarmSize, key_of
 from peer.net.lookup import look_up
 from peer.net.records.liveness import RETENTION_S
@@ -128,7 +128,7 @@ class MemoryNetwork:
     def set_paused(self, is_paused: bool) -> None:
         """Do nothing, because this network has neither relays nor DHT nodes."""
 
-    def add_bootstraps(self, addresses: Sequence[str]) -> None:
+    def set_access(self, access: Access) -> None:
         """Do nothing, since a hub needs no bootstrap nodes."""
 
     @property

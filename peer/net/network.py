@@ -11,7 +11,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar
 
-from peer.errors import ConfigError, ProtocolError, Unreachable
+from peer.errors import ConfigError, ProtocolError, Refusal, Unreachable
 from peer.net.addresses import (
     LOOPBACK,
     MAX_PORT,
@@ -27,7 +27,17 @@ from peer.net.addresses import (
     parse_peer,
     split_relay,
 )
-from peer.net.base import BootstrapFailure, Claims, Member, Reachability, Serve, Stream, cancel_tasks, wait_for_event
+from peer.net.base import (
+    Access,
+    BootstrapFailure,
+    Claims,
+    Member,
+    Reachability,
+    Serve,
+    Stream,
+    cancel_tasks,
+    wait_for_event,
+)
 from peer.net.dht import Dht, sign_record, verified_record
 from peer.net.dht_keys import SwarmSize
 from peer.net.grpc_transport import GrpcTransport
@@ -39,7 +49,7 @@ from peer.net.limits import LoadMonitor, RateLimits
 from peer.net.nat_traversal import NatTraversal
 from peer.net.reachability import ReachabilityMonitor
 from peer.net.relay import RelayServer
-from peer.net.tickets import has_ticket, make_ticket
+from peer.net.tickets import NO_TICKET, has_ticket, make_ticket
 from peer.system.files import write_atomically
 from peer.system.tasks import start_service
 
@@ -79,9 +89,8 @@ class Endpoint:
             machine.
         listen: IP address to which both ports are bound. If None, the peer listens on all interfaces.
         port_mapping: Whether to request a port mapping (UPnP) if this peer cannot be dialed directly.
-        secret: The secret of the run's join link. Only nodes that have it, and the bootstrap nodes, can set this node's
-            clock or use its relay. It is empty for a run without an organizer, and None for a node that belongs to no
-            run, which relays for everyone but takes the time only from its bootstrap nodes.
+        secret: The secret of the run's join link. This node relays and archives records only for peers that have it. It
+            is empty for a run without an organizer, and for a node that serves any run.
     """
 
     is_client: ClassVar[bool] = False
@@ -94,7 +103,7 @@ class Endpoint:
     lan: bool = False
     listen: str | None = None
     port_mapping: bool = True
-    secret: str | None = field(default="", repr=False)
+    secret: str = field(default="", repr=False)
 
 
 class InternetNetwork:
@@ -128,7 +137,8 @@ class InternetNetwork:
         self._announce = (host, outside or None) if announce else None
         self._limits = limits or RateLimits()
         self._transport = GrpcTransport(identity, limits=self._limits)
-        self._secret = endpoint.secret or ""
+        self._secret = endpoint.secret
+        self._access: Access | None = None
         self._ticket = make_ticket(self._secret, self.peer_id)
         self._is_public = endpoint.dht_first
         self._dht_outside = dht_outside
@@ -136,7 +146,7 @@ class InternetNetwork:
             home,
             bootstraps,
             (host, dht_outside) if announce else None,
-            secret=endpoint.secret,
+            is_member=self._is_member,
             is_server=endpoint.dht_first or not bootstraps,
         )
         self._relay = RelayServer(self._transport, self._limits.relay_bits_per_s(self._is_public), self._secret)
@@ -190,11 +200,23 @@ class InternetNetwork:
                 await wait_for_event(self._monitor.measured, MEASURE_TIMEOUT_S)
             undo.pop_all()
 
-    def add_bootstraps(self, addresses: Sequence[str]) -> None:
-        """Stay connected to further DHT nodes, given as multiaddrs. They may be offline at first."""
-        for address in addresses:
+    def set_access(self, access: Access) -> None:
+        """Stay connected to the auxiliary peers, and treat excluded peers as strangers."""
+        self._access = access
+        appointed: list[Multiaddr] = []
+        dismissed: list[Multiaddr] = []
+        for peer_id, address in access.auxiliaries.items():
             with suppress(ConfigError):
-                self._dht.add_bootstrap(parse_multiaddr(address))
+                (dismissed if access.check(peer_id) else appointed).append(parse_multiaddr(address))
+        self._dht.set_auxiliaries(appointed, dismissed)
+
+    def _check_member(self, peer_id: str, ticket: bytes) -> Refusal | None:
+        if not has_ticket(self._secret, peer_id, ticket):
+            return NO_TICKET
+        return None if self._access is None else self._access.check(peer_id)
+
+    def _is_member(self, record: Member) -> bool:
+        return self._check_member(record.peer_id, record.ticket) is None
 
     def set_paused(self, is_paused: bool) -> None:
         """Stop or resume forwarding traffic for other peers. An entry node keeps introducing them to each other."""
@@ -267,7 +289,11 @@ class InternetNetwork:
         with suppress(OSError):  # ignore write errors, such as a full disk
             async with self._last_file_lock:
                 await asyncio.to_thread(write_atomically, self._last_file, repr(self._last_expiry_s).encode())
-        return await self._dht.publish(signed)
+        return await self._store(signed)
+
+    async def _store(self, signed: bytes) -> bool:
+        is_stored, _ = await asyncio.gather(self._dht.publish(signed), self._dht.archive(signed))
+        return is_stored
 
     async def withdraw(self, member: Member) -> None:
         """Supersede earlier records by storing a tombstone (a record without addresses) that expires after them."""
@@ -275,7 +301,7 @@ class InternetNetwork:
         gone = replace(member, addresses=(), expires_s=end_s)
         with suppress(ProtocolError, TimeoutError):
             async with asyncio.timeout(WITHDRAW_TIMEOUT_S):
-                await self._dht.publish(sign_record(gone, self._identity))
+                await self._store(sign_record(gone, self._identity))
 
     async def members(self, run_id: str, everyone: bool = False, including: Collection[str] = ()) -> list[Member]:
         """Return a sample of the run's valid records.
@@ -290,7 +316,7 @@ class InternetNetwork:
 
     async def last_records(self, run_id: str) -> list[Member]:
         """Return the last record of each peer that this node or a bootstrap node remembers."""
-        return await self._dht.members(run_id)
+        return await self._dht.last_records(run_id)
 
     def _with_nearest_first(self, member: Member) -> Member:
         """Put a member's VPN address first if this peer has joined through that VPN."""
@@ -377,7 +403,7 @@ class InternetNetwork:
         """Return the addresses of the members and bootstrap nodes that act as relays, or else those of any relays."""
         await self._read_relays()
         relays = [each for each in self._known_relays if each.peer_id != self.peer_id]
-        members = [each for each in relays if has_ticket(self._secret, each.peer_id, each.ticket)]
+        members = [each for each in relays if self._is_member(each)]
         bootstraps = [each for each in relays if each.peer_id in self._dht.bootstrap_ids]
         return relay_addresses(rank_relays([*members, *bootstraps] or relays, self._dht.bootstrap_ids, self.peer_id))
 

@@ -26,6 +26,7 @@ from peer.net.base import Reachability, cancel_tasks, wait_for_event
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.interfaces import local_hosts
 from peer.net.nat_traversal import NatTraversal
+from peer.system import runtime
 from peer.system.tasks import start_service
 
 CHECK_S, RETRY_S = 600.0, 10.0
@@ -128,7 +129,8 @@ class ReachabilityMonitor:
 
     async def _wait(self, seconds: float, hosts: dict[int, str]) -> None:
         """Wait until the next measurement is due or the network changes."""
-        for _ in range(int(seconds / TICK_S)):
+        due_s = runtime.uptime() + seconds  # A port mapping also expires during a suspend.
+        while runtime.uptime() < due_s:
             if await wait_for_event(self._relay_lost, TICK_S) or await asyncio.to_thread(local_hosts) != hosts:
                 return
 

@@ -165,7 +165,7 @@ class Node:
 
     async def _connect(self) -> None:
         self._enter(Phase.STARTING)
-        self.members.network.add_bootstraps(self._access.auxiliary_addresses)
+        self.members.network.set_access(self._access)
         with activity("starting the network"):
             await self.members.network.start(self._requests.serve)
         self._connected.set_result(None)
@@ -618,7 +618,7 @@ class Node:
             replica = self._parts.replica
             replica.queue.send("amendment", partial(replica.amend, amendment))
             self._parts.averager.abandon_refused()
-            self.members.network.add_bootstraps(amendment.access.auxiliary_addresses)
+            self.members.network.set_access(amendment.access)
             if self._start is None and amendment == Amendment(
                 amendment.version, amendment.access, start_s=amendment.start_s
             ):

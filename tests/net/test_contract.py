@@ -146,6 +146,21 @@ async def test_a_record_expires(pair: Pair, run_id: str) -> None:
     assert not await a.publish(brief)
 
 
+@pytest.mark.slow
+async def test_a_later_peer_finds_the_last_records_of_peers_that_have_gone(swarm: Swarm, run_id: str) -> None:
+    crashing = await swarm.join()
+    leaving = await swarm.join()
+    for network in (crashing, leaving):
+        await network.publish(record_of(network, run_id, 2.0, round=3))
+    await leaving.withdraw(record_of(leaving, run_id, 2.0, round=9))
+    await asyncio.gather(crashing.close(), leaving.close())
+    later = await swarm.join()
+    await wait_for_records([later], run_id=run_id)
+    found = await later.last_records(run_id)
+    assert {each.peer_id: each.round for each in found} == {crashing.peer_id: 3, leaving.peer_id: 9}
+    assert await later.last_records(f"{run_id}-other") == []
+
+
 async def test_records_of_another_run_are_not_returned(pair: Pair, run_id: str) -> None:
     a, b = pair
     other = record_of(a, f"{run_id}-other")

@@ -280,6 +280,17 @@ async def test_a_bootstrap_address_with_another_identity_is_reported_while_it_an
     await wait_until(lambda: b.bootstrap_failures == (BootstrapFailure(addresses[0]),))
 
 
+async def test_a_dismissed_auxiliary_peer_is_no_longer_dialed_even_if_the_link_names_it(tmp_path: Path) -> None:
+    public, linked, other = (
+        parse_multiaddr(f"/ip4/127.0.0.1/tcp/1/p2p/{Identity.generate().dht_id}") for _ in range(3)
+    )
+    node = Dht(tmp_path, [str(linked), str(public)])
+    node.set_auxiliaries([linked, other], [])
+    assert node.bootstraps == [linked, public, other]
+    node.set_auxiliaries([], [linked, other])
+    assert node.bootstraps == [public]
+
+
 async def test_a_node_does_not_count_as_its_own_bootstrap(start: StartNode) -> None:
     port, addresses = await reserve(start, "a")
     a = await start("a", port=port, bootstraps=addresses)
@@ -394,7 +405,7 @@ async def test_a_hung_p2pd_is_replaced(start: StartNode, monkeypatch: pytest.Mon
 async def test_hung_neighbors_are_forgotten_and_not_advertised(
     start: StartNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("peer.net.dht_time.REFRESH_S", 1.0)
+    monkeypatch.setattr("peer.net.dht.PING_S", 1.0)
     monkeypatch.setattr(hivemind_node, "STOP_TIMEOUT_S", 0.2)
     first = await start("first")
     hung = [await start(f"hung{number}", bootstraps=local(first)) for number in range(3)]

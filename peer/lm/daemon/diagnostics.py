@@ -96,13 +96,13 @@ def diagnose(config: Config, report: Callable[[Finding], None]) -> None:
         report(Finding("swarm", "warning", "the remaining checks timed out; try again when the machine is less busy"))
 
 
-def _find_secret(config: Config) -> str | None:
+def _find_secret(config: Config) -> str:
     """Return the secret with which the members of the run serve as relays for the check, if there is a run."""
     if config.link is not None:
         return config.link.secret
     with suppress(PeerError):
-        return load_run(config.run).secret if config.run else None
-    return None
+        return load_run(config.run).secret if config.run else ""
+    return ""
 
 
 def check_device(name: str, gpus: Sequence[str]) -> Finding:

@@ -417,3 +417,21 @@ class SignedRecord(_message.Message):
     public_key: bytes
     signature: bytes
     def __init__(self, record: _Optional[bytes] = ..., public_key: _Optional[bytes] = ..., signature: _Optional[bytes] = ...) -> None: ...
+
+class CheckInRequest(_message.Message):
+    __slots__ = ("record", "run_id")
+    RECORD_FIELD_NUMBER: _ClassVar[int]
+    RUN_ID_FIELD_NUMBER: _ClassVar[int]
+    record: bytes
+    run_id: str
+    def __init__(self, record: _Optional[bytes] = ..., run_id: _Optional[str] = ...) -> None: ...
+
+class CheckInResponse(_message.Message):
+    __slots__ = ("peer_id", "time_s", "records")
+    PEER_ID_FIELD_NUMBER: _ClassVar[int]
+    TIME_S_FIELD_NUMBER: _ClassVar[int]
+    RECORDS_FIELD_NUMBER: _ClassVar[int]
+    peer_id: str
+    time_s: float
+    records: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, peer_id: _Optional[str] = ..., time_s: _Optional[float] = ..., records: _Optional[_Iterable[bytes]] = ...) -> None: ...

@@ -1,0 +1,49 @@
+"""`peer.net.records.archive`: a bootstrap node remembers the last record of each member."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+
+import pytest
+
+from peer.net.dht import sign_record
+from peer.net.dht_time import DhtClock
+from peer.net.records.archive import MAX_RECORDS, MAX_RECORDS_PER_RUN, RecordArchive
+from peer.net.records.member import Member
+from tests.net.discovery import ME, OTHER, StartNode, local, record
+
+ANN = Member("run", "ann", (), 5, 0, 100.0)
+
+
+@pytest.mark.parametrize(("runs", "limit"), [(1, MAX_RECORDS_PER_RUN), (100, MAX_RECORDS)])
+def test_a_flood_displaces_nobody_and_its_room_is_freed_once_it_is_excluded(runs: int, limit: int) -> None:
+    is_open = True
+    archive = RecordArchive(lambda each: is_open or not each.peer_id.startswith("eve"))
+    archive.add(ANN)
+    for number in range(2 * limit):
+        archive.add(Member("run" + "s" * (number % runs), f"eve{number}", (), 10**6, 0, 300.0))
+    later = replace(ANN, round=6, expires_s=200.0)
+    archive.add(later)
+    archive.add(ANN)  # a replay
+    assert len(list(archive)) == limit
+    is_open = False
+    archive.prune()
+    archive.add(ben := replace(ANN, peer_id="ben"))
+    assert archive.find("run") == [later, ben]
+
+
+@pytest.mark.slow
+async def test_a_members_record_survives_a_restart_of_the_node_and_lasts_two_weeks(start: StartNode) -> None:
+    node = await start("node", is_member=lambda each: each.peer_id == ME.peer_id)
+    for identity in (ME, OTHER):
+        sender = await start(identity.peer_id, bootstraps=local(node))
+        await sender.archive(sign_record(record(identity), identity))
+        await sender.close()
+    await node.close()
+    days = 13
+    node = await start("node", clock=DhtClock(lambda: time.time() + days * 86_400))
+    reader = await start("reader", bootstraps=local(node))
+    assert [each.peer_id for each in await reader.last_records("run")] == [ME.peer_id]
+    days = 15
+    assert await reader.last_records("run") == []
