@@ -19,7 +19,7 @@ from pydantic import TypeAdapter
 
 from peer.errors import ConfigError, Refusal
 from peer.membership.credits import Credit, update_credits
-from peer.membership.quorum import MAX_VOTERS, Quorum
+from peer.membership.quorum import MAX_VOTERS, Presence, Quorum
 from peer.membership.sampling import CLOCK_SLACK_S, MAX_PER_PARTNER, PeerSample
 from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_any, open_request
 from peer.net.dht_keys import SwarmSize
@@ -145,6 +145,7 @@ class MemberList:
         self._sample = PeerSample("" if is_client else network.peer_id, random)
         self._is_client = is_client
         self.quorum = Quorum(random.getrandbits(32))
+        self._reached_s: float | None = None  # when the public node answered, if it did at the last refresh
         self.listeners: list[Callable[[], None]] = []
         self._warned_of_newer = set[bool]()
 
@@ -251,6 +252,7 @@ class MemberList:
         admitted = [each for each in known if self._may_vote(each.peer_id)]
         quorum = self.quorum.without(lambda peer_id, _: not self._may_vote(peer_id))
         self.quorum = quorum.observe(admitted, self.now(), self.count + 1, is_complete)
+        await self._count_absence()
         for listener in self.listeners:
             listener()
         return self.live
@@ -263,6 +265,17 @@ class MemberList:
         others = [each for each in await self.network.last_records(self.run_id) if each.peer_id != self.peer_id]
         members = [each for each in others if each.version.is_compatible and self._is_member(each)]
         return sorted(members, key=lambda each: each.summary.tokens, reverse=True)
+
+    async def _count_absence(self) -> None:
+        """Count the time since the last refresh against silent members, if the public node answered then and now."""
+        if not (self.quorum.select(Presence.SILENT, Presence.MISSING) and await self.network.ping_public_node()):
+            self._reached_s = None
+            return
+        now_s = runtime.monotonic()
+        elapsed_s = 0.0 if self._reached_s is None else now_s - self._reached_s
+        self._reached_s = now_s
+        was_away = elapsed_s > LIFE_S
+        self.quorum = self.quorum.count_absence(0.0 if was_away else elapsed_s)
 
     async def check_versions(self, has_checkpoint: bool = False) -> None:
         """Explain why no compatible peer is found. Versions are self-reported, so this check must not stop a peer.

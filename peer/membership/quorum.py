@@ -1,12 +1,11 @@
 """Who is entitled to vote, and what most of them hold.
 
-Every decision that rests on other peers' word is made by `count_votes`: whether to skip ahead to their model, whether a
-download is genuine, whether a run has ended on one model, which model to export, and which round the organizer sees.
+`count_votes` makes the decisions that rest on other peers' word, such as whether a download is genuine, whether a run
+has ended on one model, and which model to export.
 
-**Every member counts, whether or not it answers.** A member that is silent, cut off or untrained supports nothing, so
-two groups that have lost contact cannot both be a majority. A peer's `Quorum` remembers the members, and follows the
-swarm by dynamic voting (Jajodia and Mutchler, ACM TODS 15(2), 1990): a member is forgotten only while a majority is
-online. In a large swarm, it holds a secret sample, whose majority has to exceed the sampling error.
+**Members that have left do not count.** A peer's `Quorum` forgets a member as soon as it says goodbye. Silence is
+ambiguous, because the observer may be the one that is cut off. The run's public node breaks the tie, like the witness
+of a failover cluster: only a peer that reaches it can forget a silent member, or decide without one.
 """
 
 from __future__ import annotations
@@ -18,13 +17,19 @@ from enum import StrEnum
 from typing import Any, NamedTuple, TypeVar
 
 from peer.net.dht_keys import key_distance
-from peer.net.records.liveness import LIFE_S, is_fresh
+from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Member
 from peer.net.records.summary import StateSummary
 from peer.net.wire.peer_pb2 import Summary
 
 MAX_VOTERS = 64
 """Number of other members above which only a sample of them votes."""
+
+MAX_ABSENT = 256
+"""Number of former members whose ids are kept."""
+
+ABSENCE_S = 90.0
+"""Time for which a member must be missing before it is forgotten. It lets members reconnect to a restarted node."""
 
 SIGMAS = 3.0
 """Standard errors by which a sample's majority must exceed one half. An even split passes 0.1% of the time."""
@@ -94,25 +99,21 @@ def find_majority(ballots: Mapping[str, T | None], are_same: Callable[[T, T], bo
 
 
 class Presence(StrEnum):
-    """What a member's record says about its whereabouts."""
+    """What is known about a member's whereabouts."""
 
     ONLINE = "online"
-    SILENT = "silent"  # The record has not been renewed on time.
-    WITHDRAWN = "withdrawn"  # The peer has announced that it leaves.
+    SILENT = "silent"  # Its record has not been renewed on time.
+    MISSING = "missing"  # It has been silent while the public node was reachable.
+    WITHDRAWN = "withdrawn"  # It has left after voting with its final weights.
 
 
 @dataclass(frozen=True)
 class Voter:
-    """Another member, as it was last seen. `expires_s` is the expiry time of that record."""
+    """Another member, as it was last seen, and the time for which it has been missing."""
 
     summary: StateSummary
     presence: Presence
-    expires_s: float = 0.0
-
-    @property
-    def is_entitled(self) -> bool:
-        """Whether the member has a vote. It gives up its vote by stopping before the end, but not by pausing."""
-        return self.presence is not Presence.WITHDRAWN or self.summary.is_final or not self.summary.is_done
+    missing_s: float = 0.0
 
     @property
     def is_current(self) -> bool:
@@ -122,30 +123,37 @@ class Voter:
 
 @dataclass(frozen=True)
 class Quorum:
-    """The other members that a peer knows of.
+    """The other members that are entitled to vote.
 
     Attributes:
         secret: Determines the sample of a large swarm. It never changes, so a minority cannot wait for a lucky sample.
-        known: The members, keyed by peer id.
-        size: Number of members if `known` is a sample, and 0 otherwise.
+        known: The members, keyed by peer id. Each presence is sampled separately, so that those who are gone do not
+            displace those who are online.
+        size: Number of members that are online if `known` has only a sample of them, and 0 otherwise.
+        absent: The ids of the members that have left without voting, starting with the most recent.
     """
 
     secret: int = 0
     known: Mapping[str, Voter] = field(default_factory=dict)
     size: float = 0
+    absent: tuple[str, ...] = ()
 
     @property
-    def voters(self) -> dict[str, Voter]:
-        """The members that are entitled to vote."""
-        return {name: each for name, each in self.known.items() if each.is_entitled}
+    def is_cut_off(self) -> bool:
+        """Whether this peer has lost contact with a member, and has not reached the public node since."""
+        return bool(self.select(Presence.SILENT))
+
+    def select(self, *presences: Presence) -> list[str]:
+        """Return the ids of the members that have one of the given presences."""
+        return [name for name, each in self.known.items() if each.presence in presences]
 
     def find_holders(self, holds: Callable[[StateSummary], bool]) -> set[str]:
         """Return the ids of the voters for whose current summaries `holds` is true."""
-        return {name for name, each in self.voters.items() if each.is_current and holds(each.summary)}
+        return {name for name, each in self.known.items() if each.is_current and holds(each.summary)}
 
     def count(self, holders: Collection[str], own: bool | None) -> Vote:
         """Return whether `holders` are a majority. `own` is this peer's ballot, or None to count only the others."""
-        ballots = {name: name in holders or (False if each.is_current else None) for name, each in self.voters.items()}
+        ballots = {name: name in holders or (False if each.is_current else None) for name, each in self.known.items()}
         return count_votes(ballots if own is None else {**ballots, "": own}, self.size)
 
     def observe(self, records: Iterable[Member], now_s: float, size: float = 0, is_complete: bool = True) -> Quorum:
@@ -155,25 +163,38 @@ class Quorum:
             records: The unexpired records of other members, including the tombstones of those that have left.
             now_s: The DHT's time.
             size: The estimated number of members that are online.
-            is_complete: Whether the records of all voters have just been looked up. Otherwise, nobody is forgotten.
+            is_complete: Whether the records of all voters have just been looked up. Otherwise, silence means nothing.
         """
-        known = dict(self._mark_silent(Presence.ONLINE).known)
+        known = dict(self.known)
+        if is_complete:
+            for name in self.select(Presence.ONLINE):
+                summary = known[name].summary
+                known[name] = Voter(summary, Presence.WITHDRAWN if summary.is_final else Presence.SILENT)
+            known = {name: each for name, each in known.items() if each.missing_s < ABSENCE_S}
         for record in records:
-            if record.addresses:
-                presence = Presence.ONLINE if is_fresh(record, now_s) else Presence.SILENT
-                known[record.peer_id] = Voter(record.summary, presence, record.expires_s)
-            elif record.peer_id in known or record.summary.is_final:
+            if record.addresses and is_fresh(record, now_s):
+                known[record.peer_id] = Voter(record.summary, Presence.ONLINE)
+            elif record.summary.is_final:
                 known[record.peer_id] = Voter(record.summary, Presence.WITHDRAWN)
-        sample = sorted(known, key=lambda name: key_distance(name, self.secret))[:MAX_VOTERS]
-        size = max(size, len(known) + 1)
-        size = size if size > MAX_VOTERS + 1 else 0
-        quorum = Quorum(self.secret, {name: known[name] for name in sample}, max(size, self.size))
-        online = {name: each.presence is Presence.ONLINE for name, each in quorum.known.items()}
-        if not (is_complete and count_votes({**online, "": True}, quorum.size).is_majority):
-            return quorum
-        # Records do not all expire at once, so the first members that a partition cuts off must not be forgotten yet.
-        kept = {name: each for name, each in quorum.known.items() if each.is_current or now_s < each.expires_s + LIFE_S}
-        return Quorum(self.secret, kept, size)
+            elif record.addresses:
+                known.setdefault(record.peer_id, Voter(record.summary, Presence.SILENT))
+            else:
+                known.pop(record.peer_id, None)
+        absent = tuple(name for name in (*self.known, *self.absent) if name not in known)
+        ranked = sorted(known, key=lambda name: key_distance(name, self.secret))
+        pools = {presence: [name for name in ranked if known[name].presence is presence] for presence in Presence}
+        sample = {name: known[name] for pool in pools.values() for name in pool[:MAX_VOTERS]}
+        online = len(pools[Presence.ONLINE])
+        return Quorum(self.secret, sample, max(size, online + 1) if online >= MAX_VOTERS else 0, absent[:MAX_ABSENT])
+
+    def count_absence(self, reachable_s: float) -> Quorum:
+        """Return the quorum after the public node has answered, and has been reachable for another `reachable_s`."""
+        known = dict(self.known)
+        for name in self.select(Presence.SILENT):
+            known[name] = replace(known[name], presence=Presence.MISSING)
+        for name in self.select(Presence.MISSING):
+            known[name] = replace(known[name], missing_s=known[name].missing_s + reachable_s)
+        return replace(self, known=known)
 
     def without(self, is_excluded: Callable[[str, StateSummary], bool]) -> Quorum:
         """Return the quorum without the members for whose id and summary `is_excluded` is true."""
@@ -181,17 +202,13 @@ class Quorum:
             self, known={name: each for name, each in self.known.items() if not is_excluded(name, each.summary)}
         )
 
-    def after_absence(self) -> Quorum:
-        """Return the quorum of a peer that has been away. Those who had withdrawn may have returned in the meantime."""
-        return self._mark_silent(Presence.WITHDRAWN)
-
     def state_dict(self) -> dict[str, Any]:
         """Return the quorum in a form that a checkpoint can hold."""
         known = {
             name: [each.summary.to_wire().SerializeToString().hex(), each.presence.value]
             for name, each in self.known.items()
         }
-        return {"secret": self.secret, "known": known, "size": self.size}
+        return {"secret": self.secret, "known": known, "size": self.size, "absent": list(self.absent)}
 
     @classmethod
     def from_state_dict(cls, state: Mapping[str, Any]) -> Quorum:
@@ -200,12 +217,4 @@ class Quorum:
             name: Voter(StateSummary.from_wire(Summary.FromString(bytes.fromhex(encoded))), Presence(presence))
             for name, (encoded, presence) in state["known"].items()
         }
-        return cls(state["secret"], known, state["size"])._mark_silent(Presence.ONLINE)
-
-    def _mark_silent(self, presence: Presence) -> Quorum:
-        marked = {
-            name: replace(each, presence=Presence.SILENT)
-            for name, each in self.known.items()
-            if each.presence is presence
-        }
-        return replace(self, known={**self.known, **marked})
+        return cls(state["secret"], known, state["size"], tuple(state.get("absent", ())))

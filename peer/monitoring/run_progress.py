@@ -7,7 +7,6 @@ from contextlib import suppress
 from statistics import median_high, median_low
 
 from peer.errors import ConfigError
-from peer.membership import member_list
 from peer.membership.quorum import find_majority
 from peer.monitoring.status import read_status
 from peer.net.records.member import Member
@@ -22,7 +21,7 @@ def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequenc
     """Return the swarm's current round.
 
     If the peer in `home` is training, the others can raise its round by up to `max_lag`, because it would not catch up
-    on a smaller gap. Otherwise, the members that it last knew of vote together with its latest checkpoint. Without a
+    on a smaller gap. Otherwise, the members that are online vote together with its latest checkpoint. Without a
     majority, the round of that checkpoint is returned.
 
     Raises:
@@ -34,10 +33,8 @@ def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequenc
     rounds = {each.peer_id: each.round for each in connected if amendment.access.check(each.peer_id) is None}
     if home.is_running and (status := read_status(home)).started and not status.paused:
         return min(max(status.round, median_high(rounds.values() or [0])), status.round + run.exchange.max_lag)
-    known = member_list.read(home.swarm)
-    silent = [each.peer_id for each in known.peers if amendment.access.check(each.peer_id) is None] if known else []
     rounds |= {"": saved.round} if saved else {}
-    vote = find_majority({**dict.fromkeys(silent), **rounds}, run.limits.are_near)
+    vote = find_majority(rounds, run.limits.are_near)
     if vote.is_majority:
         return median_low(rounds[each] for each in vote.holders)
     if strict and rounds and not (saved and all(run.limits.are_near(saved.round, each) for each in rounds.values())):

@@ -250,6 +250,12 @@ class Network(Protocol):
     def set_access(self, access: Access) -> None:
         """Stay connected to the auxiliary peers, and treat excluded peers as strangers."""
 
+    async def ping_public_node(self) -> bool:
+        """Return whether a bootstrap node or an auxiliary peer answers. This takes at most a few seconds.
+
+        A peer that has neither is the node through which the others join, and only has to be online.
+        """
+
     def set_paused(self, is_paused: bool) -> None:
         """Stop or resume forwarding traffic and storing records for other peers."""
 

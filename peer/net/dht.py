@@ -367,6 +367,13 @@ class Dht:
         """The peer ids of the bootstrap nodes that have answered."""
         return list(self._bootstrap_ids.values())
 
+    async def ping_bootstraps(self) -> bool:
+        """Return whether a bootstrap node that is connected still answers."""
+        if (node := self._node) is None:
+            return False
+        keys = node.neighbors & {each.key for each in self._bootstraps}
+        return any(await asyncio.gather(*map(node.ping, keys)))
+
     def swarm_size(self, run_id: str) -> SwarmSize:
         """Return the number of live peers in a run, as estimated by `members`."""
         return self._sizes[run_id]

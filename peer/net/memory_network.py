@@ -64,6 +64,9 @@ class MemoryHub:
         self.found_by: dict[str, set[str]] = {}
         """Restricts which records a peer can find."""
 
+        self.public_node: str | None = None
+        """Id of the peer that runs the public node. By default, that node is always up, and in no partition group."""
+
         self._groups: list[frozenset[str]] = []
 
     def kill(self, peer_id: str) -> None:
@@ -124,6 +127,11 @@ class MemoryNetwork:
         self._serve = serve
         self._context = contextvars.copy_context()  # Handlers belong to this peer, not to the caller.
         self._hub.up[self._peer_id] = self
+
+    async def ping_public_node(self) -> bool:
+        """Return whether `MemoryHub.public_node` is up, and on this peer's side of any partition."""
+        node = self._hub.public_node
+        return self._alive and (node is None or node in self._hub.up) and self._hub.connected(self._peer_id, node or "")
 
     def set_paused(self, is_paused: bool) -> None:
         """Do nothing, because this network has neither relays nor DHT nodes."""

@@ -218,6 +218,12 @@ class InternetNetwork:
     def _is_member(self, record: Member) -> bool:
         return self._check_member(record.peer_id, record.ticket) is None
 
+    async def ping_public_node(self) -> bool:
+        """Return whether a bootstrap node answers, or whether this machine is online if it is the entry node."""
+        if self._is_entry:
+            return is_loopback(self._host) or is_own_address(self._host) or bool(local_hosts())
+        return await self._dht.ping_bootstraps()
+
     def set_paused(self, is_paused: bool) -> None:
         """Stop or resume forwarding traffic for other peers. An entry node keeps introducing them to each other."""
         self._relay.is_paused = is_paused

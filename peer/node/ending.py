@@ -14,7 +14,7 @@ from statistics import median_high, median_low
 
 from peer.averaging.averager import Averager
 from peer.membership.member_list import MemberList
-from peer.membership.quorum import Quorum
+from peer.membership.quorum import ABSENCE_S, Presence, Quorum
 from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Member
 from peer.net.records.summary import MAX_ROUND, StateSummary
@@ -72,7 +72,7 @@ class Ending:
             detail = "the organizer has rolled the run back, but no peer has sent these weights; join again later"
             return Verdict(Outcome.UNCONFIRMED, detail)
         if status.is_final:
-            return judge(self._quorum, self._replica.summary, status.origin)
+            return self._judge()
         if status.is_done:
             detail = "this peer left before the final averaging was complete, so its model may differ from that of the "
             outcome = Outcome.UNCONFIRMED if status.has_run_ended else Outcome.UNFINISHED
@@ -90,10 +90,6 @@ class Ending:
             self._quorum = self._members.quorum = Quorum.from_state_dict(saved)
         await self.recognize_final_model()
 
-    def record_absence(self) -> None:
-        """Record that this peer begins to train, and has not seen what the others did before."""
-        self._quorum = self._members.quorum = self._members.quorum.after_absence()
-
     def observe_members(self) -> None:
         """Update the quorum from the member list."""
         self._members.quorum = self._members.quorum.without(lambda _, summary: self._is_superseded(summary))
@@ -105,7 +101,7 @@ class Ending:
         replica = self._replica
         if replica.status.has_run_ended and replica.status.weights == "trained" and not self._awaits_rollback:
             await replica.queue.run(lambda _: replica.measure_fingerprint())
-            if replica.summary.fingerprint and judge(self._quorum, replica.summary, replica.status.origin).is_one_model:
+            if replica.summary.fingerprint and self._judge().is_one_model:
                 await replica.queue.run(lambda _: replica.finalize())
 
     async def run(self) -> None:
@@ -120,7 +116,7 @@ class Ending:
                 await self._average()
             if replica.status.is_final:
                 await self._collect_votes()
-        if replica.status.is_final and self._quorum.known:
+        if replica.status.is_final and (self._quorum.known or self._quorum.absent):
             verdict = self.verdict
             logger.log(logging.INFO if verdict.is_one_model else logging.WARNING, "%s", verdict.detail)
 
@@ -148,7 +144,8 @@ class Ending:
             self._announce()
             before = await replica.queue.run(validator.remember_model)
         elif not has_agreed(self._quorum, replica.summary, replica.status.origin):
-            logger.info("the other peers are offline; waiting up to %s for them", duration(self._patience_s))
+            waiting_s = ABSENCE_S if self._absence_s else self._patience_s
+            logger.info("the other peers are offline; waiting up to %s for them", duration(waiting_s))
         self._averager.trust.forgive(replica.status.step)
         began_s = progress_s = runtime.monotonic()
         first_round = replica.status.round
@@ -163,7 +160,7 @@ class Ending:
                 await self._follow_round(partners, max_round)
             if has_agreed(self._quorum, replica.summary, replica.status.origin) and not self._awaits_rollback:
                 break
-            if runtime.monotonic() >= progress_s + self._patience_s:  # The records have just been read.
+            if runtime.monotonic() >= progress_s + self._patience_s + self._absence_s:
                 break
             await asyncio.sleep(self._interval_s)
         # Other peers count a final model as a vote, so it must not be taken back for an amendment that they know of.
@@ -184,7 +181,7 @@ class Ending:
             if self._is_transferring():
                 active_s = min(now_s, began_s + MAX_TRANSFER_S)
             # Until then, a vote may be missing only because this peer has not read the latest record yet.
-            deadline_s = active_s + 2 * self._members.record_age_s + self._interval_s
+            deadline_s = active_s + 2 * self._members.record_age_s + self._interval_s + self._absence_s
             if not self._has_pending_peers() or now_s >= deadline_s:
                 return
             await asyncio.sleep(self._interval_s)
@@ -207,6 +204,10 @@ class Ending:
             status = replica.status
             logger.info("round %d of %d: waiting for the other peers to finish", status.round, status.expected_rounds)
 
+    def _judge(self) -> Verdict:
+        names = self._members.amendment.access.invited
+        return judge(self._quorum, self._replica.summary, self._replica.status.origin, names)
+
     def _announce(self) -> None:
         if self._replica.status.has_run_ended:
             logger.info("all rounds are done; running the final averaging")
@@ -225,6 +226,11 @@ class Ending:
         waiting_s = min(max(replica.limits.max_lag * replica.status.round_s, MIN_PATIENCE_S), MAX_PATIENCE_S)
         averaging_s = min(SWEEPS * self._averager.pacer.sweep_s, MAX_TRANSFER_S)
         return waiting_s + (averaging_s if self._find_online() else 0.0)
+
+    @property
+    def _absence_s(self) -> float:
+        """The time by which a deadline is extended, so that the members that are missing are forgotten before it."""
+        return 2 * ABSENCE_S if self._quorum.select(Presence.MISSING) and not self.is_confirmed else 0.0
 
     @property
     def _interval_s(self) -> float:
@@ -252,13 +258,13 @@ class Ending:
         return bool(advanced)
 
     def _has_pending_peers(self) -> bool:
-        """Return whether a peer that is online still needs this peer's model, or this peer still needs its vote."""
+        """Return whether a peer that is online has yet to end on this model, or the verdict awaits a silent one."""
         own = self._replica.summary
         origin = self._replica.status.origin
         others = [each.summary for each in self._find_online()]
-        if not all(own.has_same_model(each, origin) for each in others):
+        if not all(each.is_final and own.has_same_model(each, origin) for each in others):
             return True
-        return not (all(each.is_final for each in others) or self.verdict.is_one_model)
+        return bool(self._quorum.select(Presence.SILENT, Presence.MISSING)) and not self.is_confirmed
 
     def _is_superseded(self, other: StateSummary) -> bool:
         """Return whether a member's final model is that of an earlier end, so that the member has left this run."""

@@ -257,7 +257,6 @@ class Node:
             return
         await self._wait_for_peers()
         self._enter(Phase.TRAINING)
-        self._parts.ending.record_absence()
         replica.queue.send("turn", partial(replica.release, self._last_round))
         try:
             await self._changed.wait_for(is_over)
@@ -288,10 +287,7 @@ class Node:
             await self._changed.wait_for(lambda: not self._parts.replica.status.is_final)
 
     async def _leave(self) -> None:
-        summary = self._parts.replica.summary
-        # A peer keeps its vote if it only pauses, or has trained until the end and is told to complete the averaging.
-        is_done = summary.is_final or not (self._gate.closed.is_set() or self._parts.replica.status.has_run_ended)
-        await asyncio.gather(self._save(), self.members.withdraw(replace(summary, is_done=is_done)))
+        await asyncio.gather(self._save(), self.members.withdraw(self._parts.replica.summary))
 
     async def _resume(self) -> None:
         """Replace non-finite weights, wait until the peer is available again, and catch up with the swarm."""

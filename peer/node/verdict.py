@@ -1,12 +1,12 @@
 """Decides whether a peer has ended on the model of its swarm.
 
 Each member votes with the fingerprint of its final weights, which no longer change. A model is confirmed if a majority
-of the peer's quorum holds it (see `peer.membership.quorum`).
+of the peer's quorum holds it, and the peer is not cut off (see `peer.membership.quorum`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from statistics import median_low
@@ -19,7 +19,7 @@ from peer.system.units import counted
 TARGET_DISTANCE = MAX_DISTANCE / 4
 """Distance at which the final averaging stops. The margin covers the deltas that arrive after a measurement."""
 
-MAX_LISTED = 4
+MAX_LISTED = 12
 
 _ADVICE = "To end on one model, run the same command again on all peers, with --serve (in Python, serve=True)"
 
@@ -61,60 +61,72 @@ def has_agreed(quorum: Quorum, own: StateSummary, origin: Projection) -> bool:
         return own.distance(other, origin) <= (MAX_DISTANCE if other.is_final else TARGET_DISTANCE)
 
     close = quorum.find_holders(is_close)
-    is_unanimous = all(name in close for name, each in quorum.voters.items() if each.presence is Presence.ONLINE)
+    is_unanimous = close.issuperset(quorum.select(Presence.ONLINE))
     has_given_up = any(quorum.known[name].summary.is_final for name in close)
-    return quorum.count(close, own=True).is_majority and (is_unanimous or has_given_up)
+    return quorum.count(close, own=True).is_majority and not quorum.is_cut_off and (is_unanimous or has_given_up)
 
 
-def judge(quorum: Quorum, own: StateSummary, origin: Projection) -> Verdict:
+def judge(quorum: Quorum, own: StateSummary, origin: Projection, names: Mapping[str, str]) -> Verdict:
     """Return the verdict on this peer's model.
 
     Args:
         quorum: The other members.
         own: This peer's state, with the fingerprint of its final weights.
         origin: The projection of the initial weights.
+        names: The names of the invited members, keyed by peer id.
     """
-    voters = {name: each.summary for name, each in quorum.voters.items()}
-    if not voters:
-        return Verdict(Outcome.ONE_MODEL, "no other peer has trained until the end of this run")
+    if quorum.is_cut_off:
+        detail = (
+            f"this peer has lost contact with {_name(quorum.select(Presence.SILENT), names)} and with the node of the "
+            "join link, so others may have ended on another model. Check this machine's connection, ask the organizer "
+            "to start that node, and run the same command again"
+        )
+        return Verdict(Outcome.UNCONFIRMED, detail)
+    voters = {name: each.summary for name, each in quorum.known.items()}
     same = quorum.find_holders(lambda each: each.is_final and own.has_same_model(each, origin))
     vote = quorum.count(same, own=True)
     if not vote.is_majority:
-        why = _explain(own, {name: each for name, each in voters.items() if name not in same}, origin)
+        why = _explain(own, {name: each for name, each in voters.items() if name not in same}, origin, names)
         return Verdict(Outcome.UNCONFIRMED, f"the peers did not end on one model: {vote.reason}; {why}")
-    apart = max(own.distance(voters[name], origin) for name in same)
-    others = [name for name, each in voters.items() if not own.has_same_model(each, origin)]
-    rest = f", except for {_name(others)}" if others else ""
-    detail = f"their weights differ by {apart:.2%} of the distance trained"
-    return Verdict(Outcome.ONE_MODEL, f"the peers ended on one model ({detail}){rest}")
+    detail = "no other peer has finished together with this one"
+    if same:
+        apart = max(own.distance(voters[name], origin) for name in same)
+        detail = f"the peers ended on one model (their weights differ by {apart:.2%} of the distance trained)"
+    if others := quorum.find_holders(lambda each: not own.has_same_model(each, origin)):
+        detail += f", except for {_name(others, names)}"
+    if absent := [*quorum.select(Presence.MISSING), *quorum.absent]:
+        detail += f"; absent: {_name(absent, names)}. They get this model only from a peer that serves it (--serve)"
+    return Verdict(Outcome.ONE_MODEL, detail)
 
 
-def _explain(own: StateSummary, others: Mapping[str, StateSummary], origin: Projection) -> str:
+def _explain(
+    own: StateSummary, others: Mapping[str, StateSummary], origin: Projection, names: Mapping[str, str]
+) -> str:
     """Return why the given voters do not confirm this peer's model, and what the user can do."""
     assert own.fingerprint is not None
     final = {name: each.fingerprint for name, each in others.items() if each.is_final and each.fingerprint}
     if frozen := [name for name, each in final.items() if own.fingerprint.frozen_distance(each) > MAX_FROZEN_DISTANCE]:
         return (
-            f"the frozen parameters or buffers of {_name(frozen)} differ from this peer's. Load the same values on "
-            "all peers, or make these tensors trainable"
+            f"the frozen parameters or buffers of {_name(frozen, names)} differ from this peer's. Load the same "
+            "values on all peers, or make these tensors trainable"
         )
     if unrelated := [name for name in final if others[name].init_hash != own.init_hash]:
         return (
-            f"{_name(unrelated)} started from other weights, and neither side has found the other's model as good as "
-            f"its own. {NON_IID_ADVICE}"
+            f"{_name(unrelated, names)} started from other weights, and neither side has found the other's model as "
+            f"good as its own. {NON_IID_ADVICE}"
         )
     if final:
         apart = median_low(own.fingerprint.distance(each, origin) for each in final.values())
         return (
-            f"the weights of {_name(final)} differ from this peer's by {apart:.0%} of the distance trained. "
+            f"the weights of {_name(final, names)} differ from this peer's by {apart:.0%} of the distance trained. "
             f"{_ADVICE}. If the peers were online together, also raise --max-upload or --share"
         )
-    return (
-        f"{_name(others) if others else 'most peers'} did not take part in the final averaging. {_ADVICE}. If they "
-        "will not return, use this peer's model"
-    )
+    return f"{_name(others, names) if others else 'most peers'} did not complete the final averaging. {_ADVICE}"
 
 
-def _name(peer_ids: Iterable[str]) -> str:
-    names = sorted(each[:8] for each in peer_ids)
-    return f"{counted(len(names), 'peer')} ({', '.join(names[:MAX_LISTED])}{', …' if len(names) > MAX_LISTED else ''})"
+def _name(peer_ids: Collection[str], names: Mapping[str, str]) -> str:
+    """Return the number of peers and a list of them, in which invited members come first."""
+    listed = sorted(names[each] for each in peer_ids if each in names)
+    listed += sorted(each[:8] for each in peer_ids if each not in names)
+    more = ", …" if len(listed) > MAX_LISTED else ""
+    return f"{counted(len(listed), 'peer')} ({', '.join(listed[:MAX_LISTED])}{more})"

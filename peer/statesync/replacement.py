@@ -163,7 +163,7 @@ def _find_voters(view: SwarmView) -> dict[str, StateSummary]:
     voters = {peer_id: each for peer_id, each in known.items() if each.weights == "trained"} or known
     current = {peer_id: each for peer_id, each in voters.items() if each.generation == view.generation}
     # No loss can verify a rollback, so only the organizer speaks for it until most members have followed.
-    followers = {name for name, each in view.quorum.voters.items() if each.summary.generation == view.generation}
+    followers = {name for name, each in view.quorum.known.items() if each.summary.generation == view.generation}
     is_followed = not view.generation or view.quorum.count({*followers, *current}, own=None).is_majority
     if not is_followed and (view.rollback_donor in current or view.own.weights == "trained"):
         return {peer_id: each for peer_id, each in current.items() if peer_id == view.rollback_donor}

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from peer.errors import ConfigError
 from peer.run.definition import MIN_ROUNDS
-from tests.histories.faults import Amend, Error, FullDisk, LostDisk, Partition, Pause
+from tests.histories.faults import Amend, Error, FullDisk, LostDisk, Partition
 from tests.histories.history import History, Life
 from tests.histories.intruder import Intrusion
 from tests.histories.world import InjectedError
@@ -59,27 +59,28 @@ def find_applied(history: History) -> set[str]:
 
 
 def reported_models_are_equal(history: History) -> Iterator[Case]:
-    """Peers that report one model hold the same tensors, whatever the size of their groups.
-
-    The only excuses are those of docs/protocol.md: the peers have never met, the organizer has changed the end of the
-    run in between, members that had left have continued the run later, or newcomers have made a minority a majority.
-    """
+    """Peers that finish together, on the same terms, and report one model hold the same tensors."""
     repeated = [
         life for before, life in _restarts(history) if before.is_one_model and _are_equal(history, before, life)
     ]
     reporters = [life for life in history.lives if life.is_one_model and life not in repeated]
     reporters.sort(key=lambda life: life.trained_until_s)
     for first, second in combinations(reporters, 2):
-        if _are_equal(history, first, second):
-            yield None
-        elif _end_known_to(history, first) == _end_known_to(history, second) and not _has_continued(
-            history, first, second
-        ):
-            has_met = history.contact_s(first, second, first.trained_until_s - NOTICE_S, first.ended_s) >= NOTICE_S
-            are_partners = _remembers(history, first, second) and _remembers(history, second, first)
-            if (has_met or are_partners) and not any(_owes_newcomers(history, each) for each in (first, second)):
-                apart = _divergence(history, first, second)
-                yield f"{first.name} and {second.name} know each other and report one model, but are {apart:.0%} apart"
+        if _have_finished_together(history, first, second):
+            apart = _divergence(history, first, second)
+            yield None if apart <= MAX_DIVERGENCE else f"{first.name} and {second.name} succeed {apart:.0%} apart"
+
+
+def cut_off_peers_report_no_success(history: History) -> Iterator[Case]:
+    """A peer that is cut off from a partner and from the public node until it exits does not report one model."""
+    cuts = [each for each in history.faults if isinstance(each, Partition)]
+    for cut, life in product(cuts, history.lives):
+        if life.peer in cut.group and cut.at_s < life.trained_until_s and life.ended_s <= history.faults[cut]:
+            since_s = cut.at_s - NOTICE_S
+            others = [each for each in history.lives if each.peer not in cut.group]
+            training = [each for each in others if each.phases_between(since_s, cut.at_s) == {"training"}]
+            if any(history.contact_s(life, each, since_s, cut.at_s) >= NOTICE_S - 0.01 for each in training):
+                yield f"{life.name} is cut off, but reports one model" if life.is_one_model else None
 
 
 def swarm_exports_are_honest(history: History) -> Iterator[Case]:
@@ -201,7 +202,10 @@ def every_peer_finishes(history: History) -> Iterator[Case]:
 
 
 def remaining_peers_agree(history: History) -> Iterator[Case]:
-    """The peers that no fault disturbs around the end finish on one model, and report it if they are a majority."""
+    """The peers that no fault disturbs around the end finish on one model and report it, however many have left.
+
+    Only those who are still with them at the end can outvote them.
+    """
     last_lives = {life.peer: life for life in history.lives if life.started_s < history.reunion_s}.values()
     finished = [
         life for life in last_lives if life.ending == "finished" and life.model is not None and life.logged("start")
@@ -214,7 +218,7 @@ def remaining_peers_agree(history: History) -> Iterator[Case]:
         if _have_failed_to_merge(history, one, other):
             yield f"{one.name} and {other.name} have stayed, but are {_divergence(history, one, other):.0%} apart"
         yield None
-    members = [life for life in last_lives if life in stayed or not _has_said_goodbye(history, life, stayed)]
+    members = [life for life in last_lives if any(history.contact_s(life, each, end_s, math.inf) for each in stayed)]
     agreeing = [life for life in stayed if not any(_has_kept_better(history, life, other) for other in stayed)]
     intruders = sum(isinstance(each, Intrusion) for each in history.faults)
     if intruders + len(members) < 2 * len(agreeing):
@@ -229,7 +233,7 @@ def all_peers_agree_in_the_end(history: History) -> Iterator[Case]:
         return
     reporters = [life for life in history.lives if life.is_one_model]
     if any(not _are_equal(history, *pair) for pair in combinations(reporters, 2)):
-        return  # `reported_models_are_equal` has to excuse this, and a confirmed model is never given up.
+        return  # Groups have finished at different times, and a confirmed model is never given up.
     for life in last_lives:
         is_better = any(_has_kept_better(history, *pair) for pair in permutations(last_lives, 2))
         yield None if life.is_one_model or is_better else f"{life.name} has not confirmed its model"
@@ -323,6 +327,7 @@ def intruders_decide_nothing(history: History) -> Iterator[Case]:
 
 INVARIANTS: tuple[Callable[[History], Iterator[Case]], ...] = (
     reported_models_are_equal,
+    cut_off_peers_report_no_success,
     swarm_exports_are_honest,
     auxiliaries_serve_the_final_model,
     exports_match_their_donor,
@@ -379,31 +384,12 @@ def _is_clearly_worse(progress: float, reference: float) -> bool:
     return progress < reference / 2 - 0.1
 
 
-def _is_alone(history: History, life: Life) -> bool:
-    return not any(each.peer != life.peer and _are_equal(history, each, life) for each in history.lives)
-
-
-def _has_continued(history: History, first: Life, second: Life) -> bool:
-    """Return whether the second model comes from members that had left or were away when the first was confirmed."""
-    lives = [each for each in history.lives if each.peer == second.peer]
-    was_away = not any(history.contact_s(each, each, first.trained_until_s, first.ended_s) for each in lives)
-    has_left = any(each.ending in ("stopped", "failed") for each in lives)
-    if first.has_ended_early and any(before is first for before, _ in _restarts(history)):
-        return True  # Its own script has been run again.
-    if first.has_ended_early and not _is_alone(history, first):
-        return not history.contact_s(first, second, first.ended_s - 1.0, first.ended_s)
-    return (was_away or has_left) and not _is_alone(history, second)
-
-
-def _owes_newcomers(history: History, life: Life) -> bool:
-    """Return whether a peer's side of a partition is larger than the other one only because of newcomers."""
-    for cut in history.faults:
-        if isinstance(cut, Partition):
-            side = {peer for peer in range(len(history.plan.peers)) if (peer in cut.group) == (life.peer in cut.group)}
-            known = {each.peer for each in history.lives if each.started_s < cut.at_s - NOTICE_S}
-            if len(side & known) <= len(known - side) < len(side):
-                return True
-    return False
+def _have_finished_together(history: History, first: Life, second: Life) -> bool:
+    """Return whether two peers were in contact from before the second's last step until one of them exited."""
+    until_s = min(first.ended_s, second.ended_s)
+    since_s = max(min(second.trained_until_s, until_s - NOTICE_S), TOGETHER_S)
+    has_stayed = history.contact_s(first, second, since_s, until_s) >= until_s - since_s - 0.01 > 0
+    return has_stayed and _end_known_to(history, first) == _end_known_to(history, second)
 
 
 def _end_known_to(history: History, life: Life) -> tuple[object, ...]:
@@ -419,26 +405,6 @@ def _restarts(history: History) -> Iterator[tuple[Life, Life]]:
         for before, life in pairwise(each for each in history.lives if each.peer == peer):
             if peer or not any(before.started_s <= at_s <= life.started_s for at_s in lost_s):
                 yield before, life
-
-
-def _remembers(history: History, life: Life, other: Life) -> bool:
-    """Return whether a peer has exchanged with another, in this life or before a checkpoint of an earlier one."""
-    for each in history.lives:
-        if each.peer == life.peer and each.started_s <= life.started_s:
-            saved_s = max((time_s for time_s, _ in each.logged("checkpoint")), default=0.0)
-            if any(each is life or time_s < saved_s for time_s, _ in each.logged("exchange", partner=other.peer_id)):
-                return True
-    return False
-
-
-def _has_said_goodbye(history: History, life: Life, others: list[Life]) -> bool:
-    """Return whether a peer was stopped while all the others could see it. A paused peer has announced its return."""
-    resumed_s = max((time_s for time_s, _ in life.logged("resume")), default=life.started_s)
-    pauses_s = [each.at_s for each in history.faults if isinstance(each, Pause) and each.peer == life.peer]
-    if any(resumed_s <= at_s < life.ended_s for at_s in pauses_s):
-        return False
-    since_s = life.ended_s - 1.0
-    return life.ending == "stopped" and all(history.contact_s(life, each, since_s, life.ended_s) for each in others)
 
 
 def _calm_s(history: History, life: Life) -> float:

@@ -37,7 +37,8 @@ PLAIN_SEEDS = [794, 850, 997, 1395, 1434, 1438, 1666, 1755, 2407, 3069, 3168, 35
 """Seeds of `generate_plain` that have found bugs that no earlier seed finds."""
 
 MIN_APPLIED = {
-    "reported_models_are_equal": 28,
+    "reported_models_are_equal": 24,
+    "cut_off_peers_report_no_success": 0,
     "swarm_exports_are_honest": 2,
     "auxiliaries_serve_the_final_model": 0,
     "exports_match_their_donor": 12,

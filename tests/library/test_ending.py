@@ -79,10 +79,11 @@ async def test_a_script_that_stalls_until_the_others_are_gone_has_downloaded_the
     assert_close(ben.weights, ann.weights)
 
 
-async def test_peers_that_miss_each_other_at_the_end_say_so_until_they_meet_again(tmp_path: Path) -> None:
+async def test_peers_that_miss_each_other_and_the_public_node_say_so_until_they_meet_again(tmp_path: Path) -> None:
     run = replace(RUN, rounds=5)  # Ben is never far enough behind to download a model.
     swarm, (ann, ben) = start(tmp_path, "ann ben", run)
     await ben.reach(2)
+    swarm.hub.public_node = "a node that is down"
     ben.process.suspend()
     assert not await ann.result
     ben.process.resume()
@@ -92,16 +93,14 @@ async def test_peers_that_miss_each_other_at_the_end_say_so_until_they_meet_agai
 
 
 @pytest.mark.parametrize("stopped_round", [2, 5])
-async def test_serving_on_all_peers_repairs_a_run_whose_end_one_of_them_has_missed(
+async def test_a_peer_that_has_missed_the_end_gets_the_model_once_it_is_served(
     tmp_path: Path, stopped_round: int
 ) -> None:
     run = replace(RUN, rounds=5)
     swarm, (ann, ben) = start(tmp_path, "ann ben", run)
     await ben.reach(stopped_round)
     ben.swarm.stop()
-    # Ben is expected back only if he has trained until the end.
-    assert await results(ann, ben) == [stopped_round < run.rounds, False]
-    assert not await Script(swarm, "ben").result
+    assert await results(ann, ben) == [True, False]
     ann, ben = (Script(swarm, name, serve=True) for name in ("ann", "ben"))
     await ann.until(lambda: ann.phase == ben.phase == "serving")
     ann.swarm.stop()
@@ -129,31 +128,15 @@ async def test_a_peer_that_is_paused_over_the_end_takes_the_served_model(
     await assert_one_model(ann, ben, cat)
 
 
-@pytest.mark.parametrize(("pause_s", "expected"), [(10, True), (300, False)])
-async def test_a_loop_that_ends_early_does_not_take_a_pause_for_the_end_of_the_run(
-    tmp_path: Path, pause_s: int, expected: bool
-) -> None:
-    _, (ann, ben) = start(tmp_path, "ann ben")
-    ann.max_steps = 15
-    await ben.reach(5)
+async def test_a_pause_is_a_goodbye(tmp_path: Path) -> None:
+    messages = collect_messages()
+    swarm, (ann, ben) = start(tmp_path, "ann ben", replace(RUN, rounds=4))
+    swarm.hub.public_node = "a node that is down"
+    await ben.reach(2)
     ben.home.pause()
-    await asyncio.sleep(pause_s)
-    ben.home.resume()
-    assert await results(ann, ben) == [expected, expected]
-    assert (distance(ann, ben) < 0.05) == expected
-
-
-@pytest.mark.slow
-async def test_peers_that_are_paused_until_the_others_are_gone_do_not_confirm_each_other(tmp_path: Path) -> None:
-    _, (*day, dan, eve) = start(tmp_path, "ann ben cat dan eve")
-    await eve.reach(12)
-    for script in (dan, eve):
-        script.home.pause()
-    await assert_one_model(*day)
-    await asyncio.sleep(100)
-    for script in (dan, eve):
-        script.home.resume()
-    assert await results(dan, eve) == [False, False]
+    assert await ann.result
+    assert any("absent: 1 peer (ben)" in each for each in messages)
+    await ben.stop()
 
 
 # ---------------------------------------------------------------- peers that come and go
@@ -193,26 +176,40 @@ async def test_a_peer_whose_partner_has_said_goodbye_ends_with_the_model_of_the_
     assert await ann.result
     assert (ann.verdict, ben.verdict) == ("one-model", "unfinished")
     assert await Script(swarm, "ann").result
-    await asyncio.sleep(100)
-    assert not await Script(swarm, "ben").result  # Ben trains a second model, and knows it.
 
 
 @pytest.mark.slow
-async def test_peers_that_crash_one_after_another_are_forgotten(tmp_path: Path) -> None:
-    _, (ann, ben, *others) = start(tmp_path, "ann ben cat dan", replace(RUN, rounds=12, round_seconds=25))
-    for script, round in zip(others, (1, 7), strict=True):
-        await script.reach(round)
-        await script.crash()
+async def test_goodbyes_still_count_after_a_restart(tmp_path: Path) -> None:
+    swarm, (ann, ben, *others) = start(tmp_path, "ann ben cat dan eve fay", replace(RUN, rounds=8))
+    swarm.hub.public_node = "a node that is down"
+    await ann.reach(2)
+    await asyncio.gather(*(each.stop() for each in others))
+    await ann.reach(5)
+    await asyncio.gather(ann.stop(), ben.stop())
+    await asyncio.sleep(1000)
+    await assert_one_model(Script(swarm, "ann"), Script(swarm, "ben"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("public_node", [None, "ann"])
+@pytest.mark.parametrize("round", [2, 4])
+async def test_those_who_stay_succeed_if_most_peers_vanish(tmp_path: Path, round: int, public_node: str | None) -> None:
+    messages = collect_messages()
+    swarm, (ann, ben, *others) = start(tmp_path, "ann ben cat dan eve", replace(RUN, rounds=4))
+    swarm.hub.public_node = public_node
+    await ann.reach(round)
+    await asyncio.gather(*(each.crash() for each in others))
     await assert_one_model(ann, ben)
+    assert sum("absent: 3 peers (cat, dan, eve)" in each for each in messages) == 2
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("cut_off", "expected"), [("dan", [True, True, True, False]), ("cat dan", [False] * 4)])
-async def test_only_the_majority_of_a_partition_succeeds(tmp_path: Path, cut_off: str, expected: list[bool]) -> None:
-    swarm, scripts = start(tmp_path, "ann ben cat dan", replace(RUN, rounds=24))
+@pytest.mark.parametrize("cut_off", ["dan", "cat dan", "ben cat dan"])
+async def test_only_the_side_of_the_public_node_succeeds_in_a_partition(tmp_path: Path, cut_off: str) -> None:
+    swarm, scripts = start(tmp_path, "ann ben cat dan", replace(RUN, rounds=6))
     await scripts[0].reach(3)
     swarm.hub.partition(cut_off.split())
-    assert await results(*scripts) == expected
+    assert await results(*scripts) == [each.name not in cut_off for each in scripts]
     assert scripts[-1].verdict == "unconfirmed"
 
 

@@ -1,4 +1,4 @@
-"""`peer.membership.quorum`: two groups are never both a majority, whatever the size of the swarm."""
+"""`peer.membership.quorum`: who counts and what a majority is, whatever the size of the swarm."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.membership.quorum import MAX_VOTERS, Presence, Quorum, Result, count_votes, find_majority
+from peer.membership.quorum import ABSENCE_S, MAX_VOTERS, Presence, Quorum, Result, count_votes, find_majority
 from peer.net.dht_keys import key_of
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
@@ -66,39 +66,41 @@ def test_the_most_common_value_wins_if_most_members_hold_it(values: list[int | N
     assert len(vote.holders) == most and vote.is_majority == (2 * most > len(values))
 
 
-@pytest.mark.parametrize(("members", "side"), [(50, 18), (50, 25), (60, 29), (400, 150), (400, 200)])
-def test_the_smaller_side_of_a_partition_never_becomes_a_majority(members: int, side: int) -> None:
-    def is_confirmed(others: range, secret: int) -> bool:
+@pytest.mark.parametrize(("members", "side"), [(2, 1), (60, 15), (60, 59), (400, 15), (400, 300)])
+@pytest.mark.parametrize("reaches_node", [True, False])
+def test_only_the_side_of_the_public_node_forgets_the_other(members: int, side: int, reaches_node: bool) -> None:
+    for secret in range(5):
         quorum = Quorum(secret).observe(records(range(1, members), 0.0), 0.0, members)
-        for now_s in (30.0, 100.0, 1000.0):
-            quorum = Quorum.from_state_dict(quorum.state_dict())
-            quorum = quorum.observe(records(others, now_s), now_s, len(others) + 1)
-        return quorum.count(set(map(str, others)), own=True).is_majority
+        quorum = Quorum.from_state_dict(quorum.state_dict())
+        for now_s in (100.0, 200.0, 300.0):
+            quorum = quorum.observe(records(range(1, side), now_s), now_s, side)
+            quorum = quorum.count_absence(100.0) if reaches_node else quorum
+        stayed = set(map(str, range(1, side)))
+        assert quorum.is_cut_off != reaches_node
+        assert (stayed >= set(quorum.known) and quorum.count(stayed, own=True).is_majority) == reaches_node
 
-    assert not any(is_confirmed(range(1, side), secret) for secret in range(20))
-    assert all(is_confirmed(range(1, members - members // 8), secret) for secret in range(20))
 
-
-def test_a_swarm_can_shrink_and_be_replaced_a_few_members_at_a_time() -> None:
+def test_those_who_are_gone_do_not_displace_those_who_are_online() -> None:
     quorum = Quorum()
-    for step, (first, count) in enumerate(
-        [(0, 400), (40, 360), (80, 320), *((100 + 5 * at, 300 - 10 * at) for at in range(30))]
-    ):
-        for now_s in (600.0 * step, 600.0 * step + 1):
-            online = records(range(first, first + count), now_s)
-            quorum = quorum.observe(online, now_s, count + 1)
-        assert len(quorum.known) == min(count, MAX_VOTERS) or count > MAX_VOTERS
-    assert set(quorum.known) == {each.peer_id for each in online} and not quorum.size
+    for day in range(20):
+        visitors = records(range(50 * day, 50 * day + 50), day, StateSummary(is_final=day % 2 == 0))
+        quorum = quorum.observe([*visitors, *records("abcde", day)], day)
+        assert set(quorum.select(Presence.ONLINE)) == {*"abcde", *(each.peer_id for each in visitors)}
+    assert len(quorum.known) <= 3 * MAX_VOTERS
 
 
-def test_a_member_is_forgotten_only_after_a_complete_lookup_and_a_long_silence() -> None:
-    quorum = Quorum().observe(records("abc", 0.0), 0.0)
+def test_a_member_is_forgotten_only_after_a_complete_lookup_and_an_unbroken_silence() -> None:
+    def miss_c(quorum: Quorum, seconds: float, is_complete: bool = True) -> Quorum:
+        quorum = quorum.observe(records("ab", 0.0), 0.0).count_absence(1000.0).count_absence(seconds)
+        return quorum.observe(records("ab", 0.0), 0.0, is_complete=is_complete)
 
-    def is_remembered(now_s: float, is_complete: bool = True) -> bool:
-        return "c" in quorum.observe(records("ab", now_s), now_s, is_complete=is_complete).known
-
-    assert is_remembered(2 * LIFE_S - 1) and is_remembered(1000.0, is_complete=False)
-    assert not is_remembered(2 * LIFE_S + 1)
+    everyone = records("abc", 0.0)
+    quorum = Quorum().observe(everyone, 0.0)
+    assert "c" in miss_c(miss_c(quorum, ABSENCE_S - 1).observe(everyone, 0.0), ABSENCE_S - 1).known
+    assert "c" in miss_c(quorum, ABSENCE_S, is_complete=False).known
+    quorum = miss_c(quorum, ABSENCE_S)
+    assert (set(quorum.known), quorum.absent) == ({"a", "b"}, ("c",))
+    assert not quorum.observe(everyone, 0.0).absent
 
 
 def test_a_record_that_is_overdue_does_not_count_as_online() -> None:

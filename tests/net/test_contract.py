@@ -363,3 +363,16 @@ async def test_an_empty_message_arrives(swarm: Swarm, pair: Pair) -> None:
     async with swarm.dial(*pair) as stream:
         for message in (Message(), Message(inquiry=Inquiry())):
             assert await ask(stream, message) == message
+
+
+@pytest.mark.slow
+async def test_the_public_node_answers_until_it_is_closed_whoever_else_is_online(tmp_path: Path) -> None:
+    swarm = Swarm(tmp_path, None)
+    try:
+        node, *others = [await swarm.join() for _ in range(3)]
+        assert [await each.ping_public_node() for each in swarm.networks] == [True] * 3
+        await node.close()
+        assert [await each.ping_public_node() for each in others] == [False] * 2
+    finally:
+        for network in swarm.networks:
+            await network.close()

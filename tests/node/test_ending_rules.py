@@ -9,7 +9,9 @@ from pathlib import Path
 import pytest
 
 import peer
-from peer.net.memory_network import MemoryHub
+from peer.membership.member_list import MemberList
+from peer.membership.quorum import ABSENCE_S
+from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.net.records.fingerprint import SIZE, Fingerprint
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
@@ -30,6 +32,27 @@ def publish(hub: MemoryHub, summary: StateSummary, has_left: bool = False, life_
     addresses = () if has_left else ("ben:1",)
     record = Member(RUN.run_id, "ben", addresses, summary.round, 0, hub.now() + life_s, Claims(state=summary))
     hub.records[RUN.run_id, "ben"] = record
+
+
+async def test_silence_counts_only_while_this_peer_is_awake_and_reaches_the_public_node() -> None:
+    async def is_remembered_after(seconds: float) -> bool:
+        for _ in range(int(seconds / 5)):
+            await members.refresh()
+            await asyncio.sleep(5)
+        return "ben" in members.quorum.known
+
+    hub = MemoryHub()
+    await (network := MemoryNetwork(hub, "ann")).start(lambda stream: stream.close())
+    members = MemberList(network, RUN)
+    publish(hub, StateSummary())
+    assert await is_remembered_after(ABSENCE_S / 2)
+    await asyncio.sleep(10 * ABSENCE_S)
+    assert await is_remembered_after(10)
+    hub.partition(["ann"])
+    assert await is_remembered_after(10 * ABSENCE_S)
+    hub.partition()
+    assert await is_remembered_after(ABSENCE_S / 2)
+    assert not await is_remembered_after(ABSENCE_S / 2)
 
 
 @pytest.mark.parametrize(("round", "is_one_model"), [(6, True), (7, False), (12, False)])
@@ -58,12 +81,12 @@ async def test_a_rollback_voids_the_final_models_before_it_and_withholds_the_ver
     publish(swarm.hub, replace(FINAL, round=RUN.rounds), has_left=True)
     await ann.reach(6)
     members = ann.swarm.node.members
-    assert "ben" in members.quorum.voters
+    assert "ben" in members.quorum.known
     members.amendments.current = Amendment(7, rollback=Rollback(7, 1, "0" * 64))
     ordered_s = runtime.monotonic()
     assert not await ann.result
     assert runtime.monotonic() - ordered_s > MIN_PATIENCE_S  # It has waited for the weights.
-    assert not members.quorum.voters and ann.verdict == "unconfirmed"
+    assert not members.quorum.known and ann.verdict == "unconfirmed"
 
 
 @pytest.mark.parametrize("round_s", [20, 10_000])

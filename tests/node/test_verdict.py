@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-from itertools import combinations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.membership.quorum import Quorum
+from peer.membership.quorum import ABSENCE_S, Quorum
 from peer.net.records.fingerprint import SIZE, Fingerprint
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
@@ -31,49 +28,53 @@ def record(name: str, summary: StateSummary | None = None, has_left: bool = Fals
     return Member("run", name, addresses, 0, 0, LIFE_S - age_s, Claims(state=summary or StateSummary()))
 
 
-def observe(*member_lists: list[Member]) -> Quorum:
-    """Return the quorum after reading each list, at intervals in which a silent member is forgotten."""
+def observe(*member_lists: list[Member], reaches_node: bool = True) -> Quorum:
+    """Return the quorum after reading each list. A member that is missing from three lists in a row is forgotten."""
     quorum = Quorum()
-    for index, records in enumerate(member_lists):
-        now_s = 2 * LIFE_S * index
-        quorum = quorum.observe([replace(each, expires_s=now_s + each.expires_s) for each in records], now_s)
+    for records in member_lists:
+        quorum = quorum.observe(records, 0.0)
+        quorum = quorum.count_absence(ABSENCE_S) if reaches_node else quorum
     return quorum
 
 
 BEN, CAT, DAN = (record(name) for name in ("ben", "cat", "dan"))
-PAUSED = StateSummary()
-STOPPED = StateSummary(is_done=True)
+FINAL_BEN = record("ben", model(0.01))
 
 
 @pytest.mark.parametrize(
-    ("member_lists", "is_one_model"),
+    ("member_lists", "with_node", "without_node"),
     [
-        ([], True),
-        ([[BEN], [record("ben", model(0.01))]], True),
-        ([[BEN], [record("ben", model(0.01), has_left=True)], []], True),
-        ([[BEN], [record("ben", STOPPED, has_left=True)], []], True),
-        ([[BEN, CAT], [record("ben", model()), record("cat", PAUSED, has_left=True)]], True),
-        ([[record("ben", model()), record("eve", model(0.3))]], True),
-        ([[BEN, CAT, DAN], [BEN, CAT], [record("ben", model())]], True),
-        ([[BEN], []], False),
-        ([[BEN], [record("ben", PAUSED, has_left=True)], []], False),
-        ([[record("ben", model(0.3))]], False),
-        ([[record("ben", model(is_final=False))]], False),
-        ([[record("ben", model(frozen=0.1))]], False),
-        ([[record("ben", model(0.3), has_left=True)], []], False),
-        ([[BEN, CAT, DAN], [record("ben", model())]], False),
-        ([[BEN, CAT, DAN], [BEN, record("cat", age_s=55)], [record("ben", model())]], False),
+        ([], True, True),
+        ([[BEN], [FINAL_BEN]], True, True),
+        ([[BEN], [record("ben", model(0.01), has_left=True)], []], True, True),
+        ([[BEN], [FINAL_BEN], []], True, True),
+        ([[BEN], [record("ben", has_left=True)]], True, True),
+        ([[BEN], [record("ben", model(0.3, is_final=False), has_left=True)]], True, True),
+        ([[FINAL_BEN, record("eve", model(0.3))]], True, True),
+        ([[BEN, CAT], [FINAL_BEN]], True, False),
+        ([[BEN, CAT, DAN], [BEN], [BEN], [FINAL_BEN]], True, False),
+        ([[BEN], [], [], []], True, False),
+        ([[BEN], []], False, False),
+        ([[record("ben", model(0.3))]], False, False),
+        ([[record("ben", model(is_final=False))]], False, False),
+        ([[record("ben", model(frozen=0.1))]], False, False),
+        ([[record("ben", model(0.3), has_left=True)], [], [], []], False, False),
+        ([[BEN, CAT, DAN], [BEN, record("cat", age_s=55)], [FINAL_BEN]], False, False),
     ],
 )
-def test_one_model_is_reported_only_with_a_majority(member_lists: list[list[Member]], is_one_model: bool) -> None:
-    quorum = observe(*member_lists)
-    assert judge(quorum, model(), ORIGIN).is_one_model == is_one_model
-    assert judge(Quorum.from_state_dict(quorum.state_dict()), model(), ORIGIN).is_one_model == is_one_model
+def test_one_model_takes_a_majority_of_those_who_have_not_left(
+    member_lists: list[list[Member]], with_node: bool, without_node: bool
+) -> None:
+    for reaches_node, is_one_model in ((True, with_node), (False, without_node)):
+        quorum = observe(*member_lists, reaches_node=reaches_node)
+        verdict = judge(quorum, model(), ORIGIN, {})
+        assert verdict.is_one_model == is_one_model
+        assert judge(Quorum.from_state_dict(quorum.state_dict()), model(), ORIGIN, {}) == verdict
 
 
-def test_a_goodbye_no_longer_counts_after_an_absence() -> None:
-    quorum = observe([BEN], [record("ben", STOPPED, has_left=True)])
-    assert not judge(quorum.after_absence(), model(), ORIGIN).is_one_model
+def test_those_who_were_absent_are_named() -> None:
+    quorum = observe([BEN, CAT, DAN], [FINAL_BEN, record("dan", has_left=True)])
+    assert "absent: 2 peers (Daniel, cat)" in judge(quorum, model(), ORIGIN, {"ben": "Benno", "dan": "Daniel"}).detail
 
 
 @pytest.mark.parametrize(
@@ -93,13 +94,12 @@ def test_averaging_ends_when_all_agree_or_a_majority_has_given_up(others: list[S
 
 
 @given(st.lists(st.integers(0, 2), min_size=2, max_size=9))
-def test_two_sides_of_a_partition_are_never_both_confirmed(sides: list[int]) -> None:
+def test_only_the_side_of_the_public_node_is_confirmed_in_a_partition(sides: list[int]) -> None:
     def is_confirmed(own: int) -> bool:
         others = [index for index in range(len(sides)) if index != own]
         before = [record(str(index)) for index in others]
         after = [record(str(index), model(sides[index])) for index in others if sides[index] == sides[own]]
-        return judge(observe(before, after, after), model(sides[own]), ORIGIN).is_one_model
+        quorum = observe(before, after, after, after, reaches_node=sides[own] == 0)
+        return judge(quorum, model(sides[own]), ORIGIN, {}).is_one_model
 
-    confirmed = [index for index in range(len(sides)) if is_confirmed(index)]
-    assert all(sides[one] == sides[other] for one, other in combinations(confirmed, 2))
-    assert confirmed == [index for index, side in enumerate(sides) if 2 * sides.count(side) > len(sides)]
+    assert all(is_confirmed(index) == (side == 0 or len(set(sides)) == 1) for index, side in enumerate(sides))

@@ -136,12 +136,13 @@ def test_an_organizer_finishes_a_run_early_and_extends_it_while_no_peer_is_onlin
     assert "of 200000" in run_peer("status", "--home", ann).stdout
 
 
-def test_a_daemon_that_has_lost_its_partner_exits_with_1_and_says_what_to_do(swarm: ProcessSwarm) -> None:
+def test_a_daemon_that_is_cut_off_exits_with_1_and_says_what_to_do(swarm: ProcessSwarm) -> None:
     swarm.run.write_text(replace(swarm.manifest, rounds=10, peers=2).to_toml())
     ann = swarm.join("ann")
     swarm.join("ben")
     swarm.wait_for_exchanges("ann")
     swarm.kill("ben")
+    swarm.kill("bootstrap")
     assert ann.wait(DEADLINE_S) == 1
     assert swarm.events("ann", "stop")[-1]["verdict"] == "unconfirmed"
     assert "run the same command again" in swarm.log("ann")
