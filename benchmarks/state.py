@@ -369,7 +369,8 @@ def run_donor(millions: int, home: str, settings: dict[str, Any]) -> None:
     model = nn.ParameterList(nn.Parameter(values) for _ in range(millions))
     with ExitStack() as stack:
         stack.enter_context(patch("peer.replica.replica.Replica._place", lambda *arguments: arguments[-1]))
-        stack.enter_context(patch("peer.statesync.sync.StateSync.poll"))  # Donors that are not ready must not join.
+        # Donors that are not ready must not join.
+        stack.enter_context(patch("peer.statesync.sync.StateSync.poll", return_value=False))
         swarm = stack.enter_context(peer.Swarm(JOIN_RUN, home, organize=False, on_event=report, **settings))
         replica = peer.Optimizer(swarm, model, torch.optim.SGD(model.parameters()))._replica
         while not Path(home, "ready").exists():

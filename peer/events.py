@@ -314,7 +314,8 @@ class Activity(Event):
 class Alarm(Event):
     """A persistent problem has begun or ended.
 
-    what: "divergence" (the peers' weights are too far apart), "saving" (no checkpoint can be written),
+    what: "further-model-offline" (a member that is offline has a model with more work),
+        "divergence" (the peers' weights are too far apart), "saving" (no checkpoint can be written),
         "slow-device" and "slow-upload" (a slow device or upload limits this peer's contribution), "waiting" (too few
         peers to start), "overfitting" (validation loss rises while training loss falls), "loss-spike" (validation
         loss has jumped), "distrust" (partners send harmful or invalid deltas), "no-exchanges" (none for several

@@ -45,7 +45,7 @@ TARGETS = (
     Target("node/verdict.py", 5, "node/test_verdict.py"),
     Target("node/ending.py", 9, "node/test_ending_rules.py library/test_ending.py"),
     Target("statesync/replacement.py", 14, "statesync/test_replacement.py"),
-    Target("statesync/replacer.py", 4, "statesync/test_replacer.py", ("replace_state", "_follow", "consider")),
+    Target("statesync/replacer.py", 4, "statesync/test_replacer.py", ("replace_state", "_adopt", "consider")),
     Target("replica/replica.py", 4, "statesync/test_replacer.py", ("load_state", "catch_up", "set_round")),
 )
 OTHER_TESTS = "statesync replica membership run node lm/daemon library histories"

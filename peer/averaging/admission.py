@@ -139,6 +139,9 @@ class AuxiliaryAdmission(Admission):
         replica = self._replica
         if check_offer(offer, replica.run.run_id, replica.summary, replica.limits.max_lag, self._pacer.slices) is None:
             summary = StateSummary.from_wire(offer.summary)
+            if not self._find_holders() - {partner}:
+                # This is queued before the partner's delta.
+                replica.queue.post(partial(replica.rely_on, partner))
             if self._members.is_possible(summary):
                 self._reports[partner] = replica.status.revision, Report.of(offer, summary)
 
@@ -150,10 +153,11 @@ class AuxiliaryAdmission(Admission):
         reports = {name: each for name, each in self._reports.items() if name in online}
         self._suspects = find_suspects({name: report.accused for name, (_, report) in reports.items()}, members.count)
         revision = replica.status.revision
-        recent = [each for name, each in reports.items() if each[0] == revision and name not in self._suspects]
+        holders = self._find_holders() - self._suspects
+        recent = [each for name, each in reports.items() if each[0] == revision and name in holders]
         if recent:
             median = median_report([report for _, report in recent[-RECENT_REPORTS:]])
-            replica.queue.send("report", partial(self._follow, median, revision))
+            replica.queue.send("report", partial(self._follow, median, len(recent), revision))
         return self._suspects
 
     def choose_slices(self, partner: str, offer: Offer) -> Sequence[int] | Refusal:
@@ -181,8 +185,17 @@ class AuxiliaryAdmission(Admission):
         """Return how long an initiator should wait after its offer has been declined."""
         return min(self._pacer.refill_s(False), LONGEST_REST_S) if refusal is NO_BUDGET else 0.0
 
-    def _follow(self, report: Report, revision: int) -> None:
+    def _find_holders(self) -> set[str]:
+        """Return the ids of the members that are online, and whose last offers fit this peer's round."""
+        status = self._replica.status
+        online = {each.peer_id for each in self._members.trainers if is_fresh(each, self._members.now())}
+        rounds = {name: report.round for name, (_, report) in self._reports.items() if name in online}
+        return {name for name, round in rounds.items() if self._replica.limits.are_near(round, status.round)}
+
+    def _follow(self, report: Report, reporters: int, revision: int) -> None:
         if self._replica.revision == revision:  # The report concerns a state that has not been replaced since.
+            if reporters > 1:
+                self._replica.drop_fallback()
             self._replica.follow_progress(report.round, report.tokens, report.is_done)
             self._replica.follow_momentum(report.lag_s)
 

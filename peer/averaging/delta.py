@@ -178,6 +178,11 @@ class Delta:
                 self.distance = math.hypot(self.distance, norm / math.sqrt(batch.codec.captured))
 
     @property
+    def numel(self) -> int:
+        """Number of weights that the delta covers."""
+        return self.layout.sizes.total()
+
+    @property
     def norm(self) -> float:
         """L2 norm of the delta."""
         return math.hypot(*self.norms.values())

@@ -11,10 +11,8 @@ from peer.replica.state import size_of
 from peer.replica.validator import Validator
 from peer.run.definition import Run
 from peer.run.organizer import is_organizer
-from peer.statesync.recovery import Recovery
+from peer.statesync.offline_models import OfflineModelAlarm
 from peer.statesync.replacer import StateReplacer
-from peer.statesync.resume import CheckpointLoader
-from peer.statesync.rollback import RollbackFollower
 from peer.statesync.server import StateServer
 from peer.statesync.sync import StateSync
 from peer.system.event_log import EventLog
@@ -34,11 +32,9 @@ class Components:
         self.checkpoints = Checkpointer(home.path, run.run_id, events, max_bytes, lost=lambda: home.lost)
         self.averager = Averager(config.bandwidth, members, replica, events, _block_advice(home, run))
         self.state_server = StateServer(replica, members, home.path)
-        self.replacer = StateReplacer(validator, self.checkpoints)
-        self.sync = StateSync(members, self.replacer, home, events, self.averager.suspend)
-        self.loader = CheckpointLoader(self.replacer, home, events, self.averager.suspend)
-        self.recovery = Recovery(self.loader, self.sync.catch_up)
-        self.rollback = RollbackFollower(self.loader)
+        self.replacer = StateReplacer(validator, home, events.write, self.checkpoints, self.averager.suspend)
+        self.sync = StateSync(members, self.replacer, home, events)
+        self.offline_alarm = OfflineModelAlarm(members, replica, events.write)
         self.ending = Ending(
             members, validator, self.averager, lambda: bool(self.state_server.readers) or self.sync.is_busy
         )

@@ -2,7 +2,7 @@
 
     connect ─► join ─► train ─► finish ─► serve ─► leave
                          ▲                           │
-                         └───────── resume ◄─────────┘   after a pause, or to replace non-finite weights
+                         └───────── resume ◄─────────┘   after a pause, to catch up, or to replace non-finite weights
 
 Each phase owns its tasks, and the failure of any task fails the peer. Stopping a peer cancels the coroutine, which
 leaves the swarm and saves a checkpoint on its way out. Every way out ends with a `Stop` event that has a verdict.
@@ -64,13 +64,16 @@ from peer.system.event_log import EventLog
 from peer.system.home import Home
 from peer.system.progress import activity
 from peer.system.tasks import Notifier, background, run_to_completion, run_until
-from peer.system.units import counted
+from peer.system.units import counted, duration
 
 TICK_S = 1.0
 """Interval at which the node checks what sends no notification, such as the time of day and the files in its home."""
 
 BOOTSTRAP_TIMEOUT_S = 30.0
 """Time after which a new peer that reaches no bootstrap node goes on without one."""
+
+MIN_SUSPEND_S = 30.0
+"""Shortest jump of the system clock that counts as a suspend."""
 
 MAX_SHARD_CHANGES = 4
 """Limit between two pauses. A change restarts reading, so false claims could make this peer repeat its data."""
@@ -110,6 +113,7 @@ class Node:
         self._health = HealthMonitor(self.members, events, is_organizer=is_organizer(home, run))
         self._requests = RequestServer(run, self.members, events, self._check_active)
         self._changed = Notifier()  # The member list or the replica's status has changed.
+        self._is_behind = False  # Training has to stop until this peer has looked for a model that is ahead.
         self._amendment = Amendment()
         self._last_round = MAX_ROUNDS
         self._start: Start | None = None
@@ -182,7 +186,7 @@ class Node:
         with activity("joining the swarm"):
             if checkpoint_list.newest(self.home.path) is None:
                 await self._reach_bootstrap()
-            is_resumed = await self._parts.loader.resume(self.config.checkpoint)
+            is_resumed = await self._parts.replacer.resume(self.config.checkpoint)
             await self._parts.ending.restore()
             self.members.listeners += [self._parts.ending.observe_members, self._changed.notify]
             await self.members.refresh()
@@ -205,9 +209,10 @@ class Node:
         """Get the best state that is available before training, and return whether it came from another peer."""
         replica = self._parts.replica
         sync = self._parts.sync
+        self._is_behind = False
         if is_trained and not await replica.queue.run(lambda _: replica.check_finite()):
-            await self._parts.recovery.recover()
-        await self._parts.rollback.follow(self.members.amendment.rollback)
+            await self._parts.replacer.recover(self._parts.sync.catch_up)
+        await self._parts.replacer.follow_rollback(self.members.amendment.rollback)
         if replica.status.weights == "missing":
             await sync.download_initial_weights()
         elif self._parts.ending.is_confirmed or not await sync.catch_up():
@@ -219,8 +224,9 @@ class Node:
         """Be a member of the swarm until the peer has finished or has to pause, and return whether it has finished."""
         parts = self._parts
         membership = self.members.run(self._find_position, lambda: parts.averager.claims)
+        services = parts.averager.run(), parts.state_server.run(), parts.offline_alarm.run()
         try:
-            async with background(membership, parts.averager.run(), parts.state_server.run(), self._follow_swarm()):
+            async with background(membership, *services, self._follow_swarm()):
                 try:
                     return bool(await run_until(self._gate.closed, self._train_and_finish()))
                 finally:
@@ -231,11 +237,11 @@ class Node:
             await run_to_completion(self._leave())
 
     async def _train_and_finish(self) -> bool:
-        """Return True once this peer has nothing left to do, or False if its weights have become non-finite."""
+        """Return True once this peer has nothing left to do, or False if it needs other weights."""
         replica = self._parts.replica
         while True:
             await self._train()
-            if replica.status.weights == "missing":
+            if replica.status.weights == "missing" or self._is_behind:
                 return False
             if not replica.status.is_done:  # The peer was asked to train only some of the rounds.
                 return True
@@ -251,12 +257,13 @@ class Node:
         replica = self._parts.replica
 
         def is_over() -> bool:
-            return not replica.status.can_train(self._last_round)
+            return self._is_behind or not replica.status.can_train(self._last_round)
 
         if is_over():
             return
         await self._wait_for_peers()
         self._enter(Phase.TRAINING)
+        replica.queue.send("start", partial(replica.clock.record_start, self.members.now()))
         replica.queue.send("turn", partial(replica.release, self._last_round))
         try:
             await self._changed.wait_for(is_over)
@@ -293,11 +300,14 @@ class Node:
         """Replace non-finite weights, wait until the peer is available again, and catch up with the swarm."""
         if self._parts.replica.status.weights == "missing":
             self._enter(Phase.SYNCING)
-            await self._parts.recovery.recover()
+            await self._parts.replacer.recover(self._parts.sync.catch_up)
         if self._gate.closed.is_set():
             began_s = runtime.monotonic()
             await self._gate.run(self._catch_up)
             self.events.write(Resume(self._round, runtime.monotonic() - began_s))
+        elif self._is_behind:
+            self._enter(Phase.SYNCING)
+            await self._gate.run(self._catch_up)
 
     # ------------------------------------------------------------------ waits and background tasks
 
@@ -311,7 +321,7 @@ class Node:
     async def _wait_for_history(self) -> bool:
         """Wait until a member is online, and return whether its state was adopted.
 
-        A joiner that started from round 0 could outvote the real model together with other joiners. It publishes no
+        A joiner that started from round 0 would only train a model that is thrown away. It publishes no
         record while it waits, so joiners do not take each other for the swarm.
         """
         sync = self._parts.sync
@@ -356,7 +366,9 @@ class Node:
         counted_bytes = 0
         try:
             while True:
+                offset_s = runtime.time() - runtime.monotonic()  # The monotonic clock stops during a suspend.
                 await asyncio.sleep(TICK_S)
+                self._notice_suspend(runtime.time() - runtime.monotonic() - offset_s)
                 if self.home.lost:
                     raise self.home.removed()
                 self.home.renew_lock()
@@ -370,6 +382,20 @@ class Node:
                     self._changed.notify()
         finally:
             self._availability.save_traffic()
+
+    def _notice_suspend(self, slept_s: float) -> None:
+        """Treat a suspend like a pause, because all that this peer knows about the others is outdated."""
+        if slept_s >= MIN_SUSPEND_S and self._can_stop_training:
+            logger.info("this machine was suspended for %s; looking for the swarm's latest model", duration(slept_s))
+            self._stop_to_catch_up()
+
+    @property
+    def _can_stop_training(self) -> bool:
+        return self.phase is Phase.TRAINING and not self._parts.replica.is_auxiliary
+
+    def _stop_to_catch_up(self) -> None:
+        self._is_behind = self._can_stop_training
+        self._changed.notify()
 
     async def _follow_amendments(self) -> None:
         await self.members.amendments.follow(self.members.network, lambda: self.members.live, self._apply_amendment)
@@ -396,10 +422,16 @@ class Node:
             # loaded. The model of peers that are done is the exception, and its donors are about to leave.
             is_responsive = queue.is_idle or queue.turns != turns
             if is_responsive:
-                await parts.rollback.follow(self.members.amendment.rollback)
-            if not parts.ending.is_confirmed:
-                await parts.sync.poll(Stage.TRAINING if is_responsive else Stage.DONE)
+                await parts.replacer.follow_rollback(self.members.amendment.rollback)
+            await parts.sync.check_rejections()
+            # An auxiliary peer outlives the members whose loops have ended early.
+            keeps_run = parts.replica.is_auxiliary and not parts.replica.status.has_run_ended
+            if keeps_run or not parts.ending.is_confirmed:
+                min_stage = Stage.TRAINING if is_responsive else Stage.DONE
+                if await parts.sync.poll(min_stage, can_wait=is_responsive and self._can_stop_training):
+                    self._stop_to_catch_up()
             if parts.replica.status.revision != revision:
+                queue.send("start", partial(parts.replica.clock.record_start, self.members.now()))
                 parts.averager.matchmaker.retry_partners()
 
     async def _check_start(self) -> None:

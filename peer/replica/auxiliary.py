@@ -6,6 +6,9 @@ stays close to their mean, so an exchange with it removes most of that noise.
 Such a weight would hold the swarm back, and every exchange with it would undo some of a member's progress. The
 auxiliary peer therefore takes outer steps with a momentum of 1: it continues any steady movement by itself, and deltas
 only have to correct its course. The swarm's mean then moves as fast as it does without it.
+
+It also keeps the run while the members are away, although it cannot measure a loss. While it relies on a single member,
+it therefore keeps a `Fallback`, and advances from there only as far as the time allows.
 """
 
 from __future__ import annotations
@@ -13,17 +16,20 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from statistics import fmean, median_low
+from typing import NamedTuple
 
 import torch
 
 from peer.net.records.fingerprint import Projection
 from peer.net.records.member import Claims, Member
-from peer.net.records.token_count import MIN_WORK_WEIGHT, bound_weight, plausible_speeds
+from peer.net.records.summary import StateSummary
+from peer.net.records.token_count import MAX_GROWTH, MIN_WORK_WEIGHT, bound_weight, plausible_speeds
 from peer.replica.outer_rule import OUTER_STEPS_PER_LAG
 from peer.replica.outer_step import local_update_norm, outer_step
 from peer.replica.replica import Replica, RoundStats, WeightDelta
 from peer.replica.state import State
-from peer.run.definition import Run
+from peer.run.definition import MIN_ROUNDS, Run
+from peer.system import runtime
 
 WEIGHT_RATIO, MIN_SHARE = 4.0, 1 / 4
 """An auxiliary peer weighs this multiple of the fastest member, or this fraction of all members if that is more.
@@ -37,6 +43,29 @@ SWEEPS_PER_WEIGHT = 3.0
 
 LAG_SHARE = 1 / 3
 """The lag of its momentum as a fraction of the members' lag. It is mixed faster, so it can follow a turn sooner."""
+
+LAGS_PER_SWEEP = 4
+"""The round advances by at most this multiple of `max_lag` + 1 for each sweep of deltas that has been applied."""
+
+USUAL_GROWTH = 2.0
+"""Multiple of the swarm's mean speed at which one member can spend more than half of the remaining token budget."""
+
+FALLBACK_KEY = "peer.fallback"
+"""Key of the fallback in `State.extra`."""
+
+
+class Fallback(NamedTuple):
+    """The model that an auxiliary peer had before it relied on one member. Its weights are the checkpoint "replaced".
+
+    Attributes:
+        source: The id of that member.
+        time_s: Unix time at which the model was last known to be the furthest, or 0 if that is unknown.
+    """
+
+    source: str
+    round: int
+    tokens: int
+    time_s: float
 
 
 def auxiliary_weight(total: float, largest: float, sweeps: float = math.inf) -> float:
@@ -77,6 +106,9 @@ class AuxiliaryReplica(Replica):
         self._frozen: list[Projection] = []
         self._outer_s = -math.inf  # time of the last outer step
         self._has_new_delta = False
+        self._earned_rounds = 0.0  # by which the deltas so far allow the round to advance
+        self._followed_s = 0.0  # Unix time at which a member was last on this model
+        self._size = sum(each.numel() for each in state.weights.values())
         super().__init__(run, state, torch.optim.Optimizer(state.weights.values(), {}))
         self.discard_weights()
 
@@ -112,12 +144,60 @@ class AuxiliaryReplica(Replica):
             self._work_weight = auxiliary_weight(total, max(weights), member_sweep_s / self.sweep_s)
             self._max_partner_weight = max(weights)
 
+    @property
+    def fallback(self) -> Fallback | None:
+        """The model to return to, or None if the present one does not rest on the word of one member."""
+        saved = self.state.extra.get(FALLBACK_KEY)
+        return Fallback(*saved) if saved else None
+
+    def back_up(self, sole_source: str | None = None) -> None:
+        """Keep the weights, unless they already rest on the word of `sole_source`. See `Replica.back_up`."""
+        fallback = self._fallback_for(sole_source) if sole_source else None
+        if fallback is None or fallback != self.fallback:
+            super().back_up()
+            self.state.extra[FALLBACK_KEY] = list(fallback or ())
+
+    def rely_on(self, member: str) -> None:
+        """Record that one member is about to average with this peer, and that no other is there to check the result."""
+        self._followed_s = runtime.time()
+        self.back_up(member)
+
+    def drop_fallback(self) -> None:
+        """Record that there is no need or no way to return to the fallback."""
+        self.state.extra.pop(FALLBACK_KEY, None)
+
+    def allows_claim(self, member: str, claim: StateSummary) -> bool:
+        """Return whether one member may have made the claimed progress while this peer has seen nobody else."""
+        return self._limit(self._fallback_for(member), claim.round, claim.tokens) == (claim.round, claim.tokens)
+
+    def _fallback_for(self, member: str) -> Fallback:
+        if (fallback := self.fallback) is not None and fallback.source == member:
+            return fallback
+        return Fallback(member, self.state.round, self.state.tokens, self._followed_s)
+
+    def _limit(self, fallback: Fallback, round: int, tokens: int) -> tuple[int, int]:
+        """Return as much of one member's round and token count as is plausible since the fallback."""
+        budget = self.clock.budget or math.inf
+        shortened = int(MIN_ROUNDS * min(1.0, tokens / budget))
+        round = min(round, fallback.round + shortened + self.limits.max_rounds(runtime.time() - fallback.time_s))
+        if fallback.round <= self.limits.max_lag:  # The speed of the swarm is not known yet.
+            return round, tokens
+        usual = fallback.tokens / fallback.round * (abs(round - fallback.round) + 1)
+        gain = max(USUAL_GROWTH * usual, min(MAX_GROWTH * usual, (budget - fallback.tokens) / 2))
+        return round, min(tokens, fallback.tokens + int(gain))
+
     def follow_progress(self, round: int, tokens: int, is_done: bool) -> None:
-        """Advance to the members' round and token count, and be done for as long as their training loops have ended."""
+        """Advance toward the members' progress as far as the weights have, and be done while their loops have ended."""
         clock = self.clock
         before = self.status
         if not before.has_run_ended:
-            clock.follow(min(round, clock.rounds), tokens)
+            if self._earned_rounds > 0:
+                round = min(round, clock.rounds)
+                if (fallback := self.fallback) is not None:
+                    round, tokens = self._limit(fallback, round, tokens)
+                clock.follow(round, tokens)
+                self._earned_rounds -= clock.round - before.round
+                self._followed_s = runtime.time()
             clock.has_loop_ended = is_done
             self.has_new_round |= clock.round > before.round
         if before.is_done and not clock.is_done:
@@ -129,6 +209,8 @@ class AuxiliaryReplica(Replica):
         """Add `delta`, scaled by `factor`, to the weights."""
         super().add_delta(delta, factor)
         self._has_new_delta = True
+        earned = LAGS_PER_SWEEP * (self.limits.max_lag + 1) * delta.numel / self._size
+        self._earned_rounds = min(1.0, self._earned_rounds + earned)
 
     def follow_momentum(self, lag_s: float) -> None:
         """Take an outer step if one is due, given the members' lag. The weights rest while no deltas arrive."""

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from peer.errors import OutOfMemory
 from peer.net.records.fingerprint import Fingerprint, Projection
+from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary, WeightsStatus
 from peer.net.records.token_count import MAX_STEP_RATIO, plausible_speeds
@@ -60,6 +61,10 @@ logger = logging.getLogger(__name__)
 class WeightDelta(Protocol):
     """A change to the weights, such as `peer.averaging.delta.Delta`."""
 
+    @property
+    def numel(self) -> int:
+        """Number of weights that the delta covers."""
+
     def add_(self, factor: float, weights: Tensors, scratch: Scratch | None = None) -> None:
         """Add `factor` times the delta in place to the weights, using `scratch` if the device is out of memory."""
 
@@ -97,6 +102,7 @@ class Replica:
         step_hooks: Functions that are called after each inner step, while its gradients are available.
         state_hooks: Functions whose results are added to `State.extra` in checkpoints.
         load_hooks: Functions that are called after another state has been loaded.
+        backup_hooks: Functions that are called with a state that is about to be given up.
         listeners: Functions that are called whenever the status has changed other than by a step.
         weights_status: See `ReplicaStatus.weights`.
         revision: See `ReplicaStatus.revision`.
@@ -125,6 +131,7 @@ class Replica:
         self.step_hooks: list[Callable[[], None]] = []
         self.load_hooks: list[Callable[[], None]] = []
         self.state_hooks: list[Callable[[], dict[str, Any]]] = []
+        self.backup_hooks: list[Callable[[State], None]] = []
         self.listeners: list[Callable[[], None]] = []
         self.limits = self.clock.limits
         self.queue = StepQueue(self.lock)
@@ -136,6 +143,7 @@ class Replica:
         self._last_allowed_round = 0
         self._is_final = False
         self._fingerprint: Fingerprint | None = None
+        self._rejected: tuple[str, ...] = ()
         self.sweep_s = math.inf
         self._divergence: float | None = None
         self.outer = OuterSettings()
@@ -192,7 +200,7 @@ class Replica:
     def release(self, last_round: int) -> None:
         """Begin a round, and allow steps until `last_round` is complete."""
         self._last_allowed_round = last_round
-        self.clock.begin_round()
+        self.clock.resume()
         self._notify()
 
     def hold(self) -> None:
@@ -422,7 +430,13 @@ class Replica:
             is_done=self.clock.is_done,
             is_final=self._is_final,
             fingerprint=self._fingerprint,
+            start_s=state.start_s,
+            rejected=self._rejected,
         )
+
+    def record_rejected(self, rejected: tuple[str, ...]) -> None:
+        """Set `StateSummary.rejected`."""
+        self._rejected = rejected
 
     @property
     def work_weight(self) -> float:
@@ -476,14 +490,15 @@ class Replica:
         own = self.summary
         clock = self.clock
 
-        def tokens_of(other: StateSummary) -> int:
+        def is_partner(other: StateSummary, age_s: float = 0.0) -> bool:
             is_same_model = (other.generation, other.init_hash) == (own.generation, own.init_hash)
-            return other.tokens if is_same_model and clock.limits.are_near(own.round, other.round) else 0
+            return is_same_model and abs(own.round - other.round) <= self.limits.max_lag + age_s / (clock.round_s or 1)
 
         claims = [each.claims.tokens_per_s for each in sample]
         speeds = plausible_speeds(clock.work_per_s, claims, self.run.exchange.max_speed)
         # All peers have to agree on the token count, so it does not depend on whom this peer trusts.
-        clock.others_per_s = peers * fmean(speeds or [0.0])
+        counted = [speed * is_partner(each.summary, LIFE_S) for each, speed in zip(sample, speeds, strict=True)]
+        clock.others_per_s = peers * fmean(counted or [0.0])
         modest = plausible_speeds(clock.work_per_s, claims, self.run.exchange.max_speed, MAX_STEP_RATIO)
         useful = [0.0 if each.peer_id in idle else speed for each, speed in zip(sample, modest, strict=True)]
         self._others = [
@@ -496,7 +511,8 @@ class Replica:
             self._speeds = SwarmSpeeds.of(1.0, [1.0], peers)
         else:
             self._speeds = SwarmSpeeds.of(clock.work_per_s, useful, peers, clock.mean_step_work / (batch or 1.0))
-        self._min_tokens = median_low([own.tokens, *(tokens_of(each.summary) for each in sample)]), revision
+        counts = [each.summary.tokens if is_partner(each.summary) else 0 for each in sample]
+        self._min_tokens = median_low([own.tokens, *counts]), revision
 
     # ------------------------------------------------------------------ saving and replacing the state
 
@@ -570,6 +586,12 @@ class Replica:
         self._steps_since_outer = 0
         self.clock.begin_round(keep_deadline=True)
         self.reopen()
+
+    def back_up(self, sole_source: str | None = None) -> None:
+        """Keep trained weights that are about to be given up, possibly on the word of the one member `sole_source`."""
+        if self.weights_status == "trained":
+            for hook in self.backup_hooks:
+                hook(self.state)
 
     def catch_up(self, state: State) -> None:
         """Copy another training state, preserving this peer's own counters and its position in the dataset."""

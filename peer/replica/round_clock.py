@@ -56,7 +56,25 @@ class RoundClock:
         self._recent_s: list[float] = []
         self._recent_work: list[int] = []
         self._round_s = self._last_round_s = self._last_round_work = self._others_work = 0.0
+        self.resume()
+
+    def resume(self) -> None:
+        """Begin a round after a time without training, during which the other peers may have moved ahead."""
+        self._spare_rounds = self.limits.max_lag + 1.0
         self.begin_round()
+
+    def cut_short(self, round: int) -> None:
+        """End a round with the next step, because other peers have ended it. They then also end the run together.
+
+        Between two calls to `resume`, a peer gains no more time than averaging can bridge.
+        """
+        if round == self.round and self._run.round_seconds and self._spare_rounds > 0 and self._due_s > self.now():
+            self._spare_rounds -= (self._due_s - self.now()) / self._run.round_seconds
+            self._due_s = self.now()
+
+    def record_start(self, now_s: float) -> None:
+        """Set `State.start_s` from the present Unix time, unless the model has one."""
+        self._state.start_s = self._state.start_s or now_s - self.round * (self._run.round_seconds or 0.0)
 
     def begin_round(self, keep_deadline: bool = False) -> None:
         """Reset the step count and the timer. If `keep_deadline` is set, the round's deadline is not changed."""

@@ -17,7 +17,7 @@ from peer.net.records.validation import Validation
 Tensors = dict[str, Tensor]
 """Mapping from parameter names to tensors, in the order in which the model defines them."""
 
-SCALARS = ("round", "step", "work", "tokens", "shard", "init_hash", "generation", "origin")
+SCALARS = ("round", "step", "work", "tokens", "shard", "init_hash", "generation", "origin", "start_s")
 """Names of the fields of `State` that are stored as JSON."""
 
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")
@@ -61,6 +61,8 @@ class State:
         tokens: Estimated total work that all peers have contributed to this model.
         origin: Projection of the initial weights (see `peer.net.records.fingerprint`), from which the distance
             trained is measured.
+        start_s: Unix time at which the training of this model began, or 0 if it has not. After a rollback, it is the
+            time at which it would have begun without any interruption. It bounds what other peers can claim.
         unshared: The frozen parameters that every peer loads itself. They are neither saved nor sent.
         unshared_signs: `sample_signs` of `unshared`, which a joiner compares with those of its donor.
     """
@@ -80,6 +82,7 @@ class State:
     generation: int = 0
     tokens: int = 0
     origin: Sequence[float] = ()
+    start_s: float = 0.0
     unshared: Tensors = field(default_factory=dict)
     unshared_signs: Mapping[str, int] = field(default_factory=dict)
 

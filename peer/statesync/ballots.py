@@ -12,15 +12,18 @@ from peer.errors import ProtocolError, Unreachable
 from peer.membership.member_list import MemberList
 from peer.net.records.liveness import LIFE_S, is_fresh
 from peer.net.records.member import Member
-from peer.net.records.summary import StateSummary
+from peer.net.records.summary import RoundLimits, StateSummary
 from peer.net.wire.peer_pb2 import Message, SummaryRequest
 from peer.replica.replica import Replica
 from peer.system import runtime
+from peer.system.tasks import task_group
 
 MAX_ASKED = 16
 """Number of voters that are called. The others vote with their records, because a call may need a relay."""
 
 TIMEOUT_S = 15.0
+GRACE_S = 2.0
+"""Time after which a call is given up if it could add nothing to the answers so far, because the callee may be dead."""
 
 
 class Ballots(NamedTuple):
@@ -31,39 +34,41 @@ class Ballots(NamedTuple):
 
 
 def read_ballots(members: MemberList, replica: Replica) -> list[Member]:
-    """Return the records of the voters that are live, with their rounds extrapolated to the current time."""
-
-    def advance(member: Member) -> Member:
-        age_s = max(0.0, members.now() + LIFE_S - member.expires_s)
-        return member.with_summary(replace(member.summary, round=round_after(member.round, age_s, member, replica)))
-
-    return [advance(each) for each in members.live_voters]
+    """Return the records of the voters that are live, with their progress extrapolated to the current time."""
+    latest_s = members.now() + LIFE_S
+    return [extrapolate(each, max(0.0, latest_s - each.expires_s), replica) for each in members.live_voters]
 
 
 async def collect_ballots(members: MemberList, replica: Replica) -> Ballots:
     """Look up all voters and call some of them. A silent voter still votes for as long as its record is fresh."""
     await members.refresh(voters=True)
-    asked = sorted(members.live_voters, key=lambda each: not is_fresh(each, members.now()))[:MAX_ASKED]
+    # The furthest records are the ones that need checking, and that may lead to a download.
+    records = sorted(read_ballots(members, replica), key=lambda each: (not is_fresh(each, members.now()), -each.round))
+    asked = records[:MAX_ASKED]
     began_s = runtime.monotonic()
-    answers = await _request_summaries(members, asked)
+    answers = await _request_summaries(members, asked, replica.limits)
     # If the requests took a long time, the earliest responses are outdated and must be requested again.
     if runtime.monotonic() - began_s > max(1.0, replica.status.round_s):
-        answers = await _request_summaries(members, answers)
+        answers = await _request_summaries(members, answers, replica.limits)
     fresh = {each.peer_id: each for each in read_ballots(members, replica) if is_fresh(each, members.now())}
     silent = {each.peer_id: replace(fresh[each.peer_id], addresses=()) for each in asked if each.peer_id in fresh}
     return Ballots(list((fresh | silent | {each.peer_id: each for each in answers}).values()), answers)
 
 
-def round_after(start: int, seconds: float, member: Member, replica: Replica) -> int:
-    """Estimate which round a member will have reached `seconds` after round `start`.
+def extrapolate(member: Member, seconds: float, replica: Replica) -> Member:
+    """Estimate the round and the token count that a member will have reached after some time.
 
-    If the member is not training or the run's rounds have no fixed duration, `start` is returned unchanged.
+    If the member is not training or the run's rounds have no fixed duration, it is returned unchanged.
     """
-    round_s = member.claims.tokens_per_s and replica.run.round_seconds
-    return max(start, min(start + round(seconds / round_s), replica.status.rounds)) if round_s else start
+    if not (round_s := member.claims.tokens_per_s and replica.run.round_seconds):
+        return member
+    summary = member.summary
+    rounds = max(0, min(int(seconds / round_s), replica.status.rounds - summary.round))
+    tokens = summary.tokens + int(rounds * summary.tokens_per_round)
+    return member.with_summary(replace(summary, round=summary.round + rounds, tokens=tokens))
 
 
-async def _request_summaries(members: MemberList, voters: Sequence[Member]) -> list[Member]:
+async def _request_summaries(members: MemberList, voters: Sequence[Member], limits: RoundLimits) -> list[Member]:
     async def ask(voter: Member) -> Member | None:
         with suppress(Unreachable, ProtocolError, TimeoutError):
             async with asyncio.timeout(TIMEOUT_S):
@@ -72,4 +77,18 @@ async def _request_summaries(members: MemberList, voters: Sequence[Member]) -> l
                 return voter.with_summary(StateSummary.from_wire(answer.summary))
         return None
 
-    return [each for each in await asyncio.gather(*map(ask, voters)) if each is not None]
+    def is_redundant(voter: Member) -> bool:
+        if not is_fresh(voter, members.now()):
+            return bool(answers)
+        return any(limits.are_near(voter.round, each.round) for each in answers)
+
+    answers: list[Member] = []
+    async with task_group() as group:
+        calls = {group.create_task(ask(each)): each for each in voters}
+        pending = set(calls)
+        while not all(is_redundant(calls[each]) for each in pending):
+            _, pending = await asyncio.wait(pending, timeout=GRACE_S)
+            answers = [answer for each in calls if each not in pending and (answer := each.result())]
+        for call in pending:
+            call.cancel()
+    return answers

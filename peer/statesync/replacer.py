@@ -1,26 +1,332 @@
-"""Measures a downloaded state, and replaces the replica's state if the rule in `peer.statesync.replacement` says so."""
+"""Replaces the state of a replica, with a downloaded one or with one from the peer's own home.
+
+| Occasion | Method | Source |
+|---|---|---|
+| The peer starts | `resume` | its latest checkpoint, or the one that the user has named |
+| Its weights have become non-finite | `recover` | the anchor, a checkpoint or a donor |
+| The organizer has rolled the run back | `follow_rollback` | the pinned checkpoint, in the organizer's home |
+| Members reject an auxiliary peer's model | `fall_back` | the checkpoint from before it relied on one member |
+| Other peers are ahead | `consider` | a download, if `peer.statesync.replacement` accepts it |
+"""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
 
 from torch import Tensor
 
-from peer.errors import OutOfMemory
-from peer.membership.quorum import Quorum
-from peer.net.records.member import Member
+from peer.errors import ConfigError, OutOfMemory
+from peer.events import Event, StateDecision
 from peer.net.records.summary import CLEAR_MARGIN
 from peer.net.records.validation import with_margin
+from peer.replica.auxiliary import AuxiliaryReplica, Fallback
+from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.checkpoints.checkpointer import Checkpointer
 from peer.replica.loss_monitor import ValidationMonitor
-from peer.replica.state import State, is_statistic
+from peer.replica.outer_step import reset_to_anchor
+from peer.replica.state import State, describe_mismatch, is_statistic, shapes_of
 from peer.replica.temporary_copy import temporary_copy
 from peer.replica.validator import Validator
+from peer.run.amendment import Rollback
 from peer.statesync.replacement import Decision, Group, Losses, SwarmView, decide_replacement
+from peer.system.home import Home
+from peer.system.units import duration
 
 logger = logging.getLogger(__name__)
+
+
+class RecoveryPolicy:
+    """Selects the state to restore when the weights of a peer become non-finite.
+
+    Older states are tried after repeated failures.
+    """
+
+    SOURCES = ("anchor", "latest", "best", "donor")
+    HEALTHY_ROUNDS = 10
+    """Number of rounds without a failure after which training is considered to have recovered."""
+
+    def __init__(self) -> None:
+        self._failures = self._failed_round = 0
+
+    def record_failure(self, round: int) -> tuple[str, ...]:
+        """Record a failure at the given round and return the recovery sources to try, in order.
+
+        The result is empty if all sources have been tried.
+        """
+        if round >= self._failed_round + self.HEALTHY_ROUNDS:
+            self._failures = 0
+        self._failures = self._failures + 1
+        self._failed_round = max(round, self._failed_round)
+        return self.SOURCES[self._failures - 1 :]
+
+
+class StateReplacer:
+    """Replaces the state of a replica. The coroutines run on the event loop, and `consider` on the training thread.
+
+    Args:
+        validator: Measures the replica's loss.
+        home: Holds the checkpoints.
+        log: Callback that receives a `StateDecision` for each state from the home.
+        checkpoints: The checkpoint writer, or None to disable saving.
+        suspend_exchanges: Function that returns a context manager. Exchanges are suspended while the state is being
+            replaced, because open exchanges refer to the old weights.
+    """
+
+    def __init__(
+        self,
+        validator: Validator,
+        home: Home,
+        log: Callable[[Event], None],
+        checkpoints: Checkpointer | None = None,
+        suspend_exchanges: Callable[[], AbstractContextManager[None]] = nullcontext,
+    ) -> None:
+        self.replica = validator.replica
+        self.suspend_exchanges = suspend_exchanges
+        self._validator = validator
+        self._home = home
+        self._log = log
+        self._checkpoints = checkpoints
+        self._run_id = self.replica.run.run_id
+        self._recovery = RecoveryPolicy()
+        self._followed_generation = 0
+        self._untrained_loss: float | None = None
+        if checkpoints is not None:
+            self.replica.backup_hooks.append(checkpoints.keep_replaced)
+
+    @property
+    def view(self) -> SwarmView:
+        """The input of the replacement rule, without any other peers."""
+        replica = self.replica
+        return SwarmView(
+            replica.run,
+            replica.clock.amendment,
+            replica.summary,
+            others={},
+            origin=replica.status.origin,
+            can_measure=self._validator.can_compare,
+        )
+
+    def replace_state(self, state: State) -> None:
+        """Replace the state using `Replica.catch_up` on the training thread, and start saving a checkpoint."""
+        generation = self.replica.state.generation
+        self.replica.catch_up(state)
+        if state.generation != generation:
+            self._validator.monitor = ValidationMonitor()
+        if self._checkpoints is not None:
+            self._checkpoints.save_in_background(self.replica.capture())
+
+    # ------------------------------------------------------------------ from the home
+
+    async def resume(self, name: str | None = None) -> bool:
+        """Load the named checkpoint, or the latest one by default, and return whether there was any.
+
+        Raises:
+            ConfigError: If the checkpoint cannot be read.
+        """
+        if self.replica.run.exchange.non_iid:
+            await self.replica.queue.run(self._measure_untrained)
+        loaded = await asyncio.to_thread(checkpoint.load, self._home.path, self._run_id)
+        if loaded is not None:
+            await self._load_latest(loaded, suggests_best=name is None)
+        if name is not None:
+            state = await self._read(name, self.view.generation)
+            await self._restore(state, "checkpoint", "requested", f"--checkpoint {name} was given")
+        return loaded is not None or name is not None
+
+    async def recover(self, catch_up: Callable[[], Awaitable[bool]]) -> None:
+        """Replace non-finite weights from the first source that has finite ones.
+
+        Args:
+            catch_up: Function that looks for a donor, and returns whether its state was adopted.
+
+        Raises:
+            ConfigError: If training has diverged again after recovering from each source.
+        """
+        own = self.replica.state
+        why = f"the weights or the loss became non-finite after round {own.round}"
+        for source in self._recovery.record_failure(own.round):
+            state = None
+            if source == "anchor":
+                state = reset_to_anchor(own)
+            elif source != "donor":
+                with suppress(ConfigError):
+                    state = await self._read(source, own.generation)
+            elif await catch_up():
+                return
+            if state is not None and state.is_finite:
+                await self._restore(state, "anchor" if source == "anchor" else "checkpoint", "non-finite", why)
+                return
+        advice = f"; list the available checkpoints with: peer status --checkpoints{self._home.option}"
+        raise ConfigError(
+            f"training diverged again after restoring an earlier state: {why}. Check the data and the hardware, try "
+            f"float32, or lower the learning rate{advice if checkpoint_list.newest(self._home.path) else ''}"
+        )
+
+    async def follow_rollback(self, order: Rollback | None) -> None:
+        """Continue from the checkpoint that a new order names, if this home has it."""
+        if order is None or order.generation <= max(self._followed_generation, self.replica.status.generation):
+            return
+        logger.info("the organizer has rolled the run back to round %d", order.round)
+        pinned = self._home.rollback
+        try:
+            if pinned.exists() and checkpoint_list.select(self._home.path, str(pinned)).sha256 == order.sha256:
+                state = await self._read(str(pinned))
+                state.generation = order.generation
+                state.start_s = 0.0  # Nobody can be ahead of this model.
+                await self._restore(state, "checkpoint", "rollback", "the organizer has rolled the run back")
+        except ConfigError as error:
+            logger.warning("cannot load the rollback checkpoint: %s. Repeat `peer run rollback`.", error)
+        self._followed_generation = order.generation
+
+    async def fall_back(self, fallback: Fallback) -> None:
+        """Return an auxiliary peer to the model that it had before it relied on one member."""
+        replica = self.replica
+        assert isinstance(replica, AuxiliaryReplica) and self._checkpoints is not None
+        flush = self._checkpoints.flush
+        await replica.queue.run(lambda _: flush())
+        why = f"the members have measured the model of peer {fallback.source[:8]} as worse"
+        try:
+            state = await self._read("replaced", self.view.generation)
+            await self._restore(state, "checkpoint", "rejected", why)
+        except ConfigError as error:
+            logger.warning("%s, but the earlier model is lost: %s", why, error)
+            await replica.queue.run(lambda _: replica.drop_fallback())
+
+    async def _read(self, name: str, min_generation: int = 0) -> State:
+        """Return the state of a checkpoint, which `name` selects as in `peer join --checkpoint`.
+
+        Raises:
+            ConfigError: If the checkpoint cannot be read, is from another model, or predates `min_generation`.
+        """
+
+        def read() -> checkpoint.LoadedCheckpoint:
+            entry = checkpoint_list.select(self._home.path, name)
+            if entry.generation < min_generation:
+                raise ConfigError(
+                    f"checkpoint '{entry.path}' predates the organizer's rollback; export it, or choose a later one: "
+                    f"peer status --checkpoints{self._home.option}"
+                )
+            return checkpoint.read(entry.path, self._run_id)
+
+        return self._check_model(await asyncio.to_thread(read))
+
+    async def _restore(self, state: State, source: str, reason: str, why: str) -> None:
+        def restore(_: object) -> None:
+            self.replica.back_up()
+            self.replace_state(state)
+
+        with self.suspend_exchanges():
+            await self.replica.queue.run(restore)
+        detail = f"continuing from the {source} of round {state.round}: {why}"
+        self._log(StateDecision(state.round, source, True, reason, detail))
+
+    async def _load_latest(self, loaded: checkpoint.LoadedCheckpoint, suggests_best: bool) -> None:
+        for warning in loaded.warnings:
+            logger.warning(warning)
+        state = self._check_model(loaded)
+        await self.replica.queue.run(lambda _: self.replica.load_state(state))
+        self._validator.monitor = ValidationMonitor(
+            self._checkpoints.best if self._checkpoints else None, state.validation
+        )
+        logger.info("resuming at round %d from a checkpoint that is %s old", state.round, duration(loaded.age_s))
+        best = checkpoint_list.clearly_better(self._home.path, self._run_id, state.validation)
+        if suggests_best and best is not None and best.time > loaded.time:
+            logger.warning(
+                f"the weights of round {best.round} are newer and better, but were saved without the optimizer's "
+                "state; to continue from them, restart with --checkpoint best"
+            )
+
+    def _check_model(self, loaded: checkpoint.LoadedCheckpoint) -> State:
+        # The shapes of buffers may change during training.
+        layouts = (
+            shapes_of(each.weights) | shapes_of(each.fixed) | dict.fromkeys(each.buffers, ())
+            for each in (self.replica.state, loaded.state)
+        )
+        if mismatch := describe_mismatch(*layouts):
+            raise ConfigError(f"checkpoint '{loaded.path}' is from another model: {mismatch}; use another home folder")
+        return loaded.state
+
+    # ------------------------------------------------------------------ from other peers
+
+    def consider(
+        self, state: State, group: Group, is_confirmed: bool = False, cancelled: Callable[[], bool] = bool
+    ) -> Decision:
+        """Decide whether to adopt the state that has been downloaded from a group, and act on that decision.
+
+        Args:
+            state: The downloaded state.
+            group: The peers that hold it.
+            is_confirmed: Whether witnesses have confirmed the download.
+            cancelled: See `Validator.measure`.
+
+        Raises:
+            Cancelled: If `cancelled` returns True during a measurement.
+        """
+        try:
+            decision = self._decide(state, group, is_confirmed, cancelled)
+            if decision.replaces:
+                self._adopt(state, group)
+        except OutOfMemory as error:
+            return Decision(False, "unmeasured", str(error))
+        return decision
+
+    def _measure_untrained(self, cancelled: Callable[[], bool]) -> None:
+        with suppress(OutOfMemory):
+            self._untrained_loss = self._validator.measure_privately({}, cancelled)
+
+    def _decide(self, state: State, group: Group, is_confirmed: bool, cancelled: Callable[[], bool]) -> Decision:
+        view = self.view
+        measure = self._validator.measure_privately
+        donor_loss = measure(state.model_tensors, cancelled)
+        own_loss = None if donor_loss is None else measure({}, cancelled)
+        if donor_loss == math.inf:
+            return Decision(False, "non-finite", "the loss of that model is not finite")
+        if view.can_measure and own_loss is None and not view.needs_state:
+            return Decision(False, "unmeasured", "no data is available yet to compare the two models")
+        losses = None
+        if donor_loss is not None and own_loss is not None:
+            # With different data, the others may have forgotten all that this peer's model knows about its own.
+            losses = Losses(max(own_loss, self._untrained_loss or own_loss), donor_loss)
+            # A newcomer has nothing to lose, and an honest swarm may have overfitted, or never seen data like its own.
+            if view.needs_state and donor_loss > own_loss and (is_confirmed or view.run.exchange.non_iid):
+                losses = None
+        decision = decide_replacement(view, group, losses)
+        if decision.replaces and donor_loss is not None:
+            self._check_anchor(state, with_margin(donor_loss, CLEAR_MARGIN), cancelled)
+        is_unverified = losses is None and group.sole_trainer and group.summary.round
+        if decision.replaces and is_unverified and not view.amendment.access.is_invitation_only:
+            logger.warning(
+                "the model and the round of peer %s cannot be verified, and no other peer confirms them; if you do "
+                "not trust that peer, use an invitation-only run",
+                min(group.holders)[:8],
+            )
+        return decision
+
+    def _adopt(self, state: State, group: Group) -> None:
+        view = self.view
+        own = view.own
+        state.round = group.summary.round
+        state.tokens = group.summary.tokens
+        # The start bounds all later claims, so one member must not be able to move it.
+        state.start_s = own.start_s if group.sole_trainer and not view.needs_state else group.summary.start_s
+        # The holders may have ended their loops early. Going back to their round would resume training on their model.
+        if group.summary.is_final and own.is_done and not view.needs_state:
+            state.round = max(state.round, own.round)
+            state.tokens = max(state.tokens, own.tokens)
+        if state.init_hash == self.replica.state.init_hash:
+            state.origin = self.replica.state.origin  # The donor's is only a claim.
+        self.replica.back_up(None if view.needs_state else group.sole_trainer)
+        self.replace_state(state)
+
+    def _check_anchor(self, state: State, max_loss: float, cancelled: Callable[[], bool]) -> None:
+        """Discard a donor's outer momentum if following it for one local update raises the loss above `max_loss`."""
+        ahead = temporary_copy(_Extrapolation(state), self._validator.folder)
+        if (loss := self._validator.measure_privately(ahead, cancelled)) is None or loss > max_loss:
+            state.anchor = state.weights
 
 
 class _Extrapolation(Mapping[str, Tensor]):
@@ -39,116 +345,3 @@ class _Extrapolation(Mapping[str, Tensor]):
 
     def __len__(self) -> int:
         return len(self._tensors)
-
-
-class StateReplacer:
-    """Replaces the state of a replica. `replace_state` and `consider` must run on the training thread.
-
-    Args:
-        validator: Measures the replica's loss.
-        checkpoints: The checkpoint writer, or None to disable saving.
-    """
-
-    def __init__(self, validator: Validator, checkpoints: Checkpointer | None = None) -> None:
-        self.replica = validator.replica
-        self.validator = validator
-        self.checkpoints = checkpoints
-
-    def replace_state(self, state: State) -> None:
-        """Replace the state using `Replica.catch_up`, and start saving a checkpoint before and after doing so."""
-        own = self.replica.state
-        if self.checkpoints is not None and self.replica.weights_status == "trained":
-            self.checkpoints.keep_replaced(own)
-        generation = own.generation
-        self.replica.catch_up(state)
-        if state.generation != generation:
-            self.validator.monitor = ValidationMonitor()
-        if self.checkpoints is not None:
-            self.checkpoints.save_in_background(self.replica.capture())
-
-    def view(self, voters: Sequence[Member] = (), quorum: Quorum | None = None, has_vote: bool = True) -> SwarmView:
-        """Build the input to the replacement rule from the state summaries of this peer and of `voters`."""
-        own, clock = self.replica.summary, self.replica.clock
-        order = clock.amendment.rollback
-        return SwarmView(
-            own=own,
-            others={member.peer_id: member.summary for member in voters},
-            quorum=quorum or Quorum(),
-            limits=clock.limits,
-            progress=clock.progress_at,
-            generation=max(own.generation, clock.amendment.generation),
-            rollback_donor=order.donor if order else "",
-            origin=self.replica.status.origin,
-            has_vote=has_vote,
-            auxiliaries=clock.amendment.access.auxiliaries,
-        )
-
-    def consider(
-        self, state: State, group: Group, is_confirmed: bool = False, cancelled: Callable[[], bool] = bool
-    ) -> Decision:
-        """Decide whether to adopt the state that has been downloaded from a group, and act on that decision.
-
-        Args:
-            state: The downloaded state.
-            group: The peers that hold it.
-            is_confirmed: Whether witnesses have confirmed the download.
-            cancelled: See `Validator.measure`.
-
-        Raises:
-            Cancelled: If `cancelled` returns True during a measurement.
-        """
-        try:
-            decision = self._decide(state, group, is_confirmed, cancelled)
-            if decision.action != "keep":
-                self._follow(state, group, decision)
-        except OutOfMemory as error:
-            return Decision("keep", "unmeasured", str(error))
-        return decision
-
-    def _decide(self, state: State, group: Group, is_confirmed: bool, cancelled: Callable[[], bool]) -> Decision:
-        view = self.view()
-        measure = self.validator.measure_privately
-        donor_loss = measure(state.model_tensors, cancelled)
-        own_loss = None if donor_loss is None else measure({}, cancelled)
-        if donor_loss == math.inf:
-            return Decision("keep", "non-finite", "the loss of that model is not finite")
-        if self.validator.can_compare and own_loss is None and not view.needs_state:
-            return Decision("keep", "unmeasured", "no data is available yet to compare the two models")
-        losses = None if donor_loss is None or own_loss is None else Losses(own_loss, donor_loss)
-        # A higher loss is to be expected on different data, and from an honest swarm that has overfitted.
-        is_excused = self.replica.run.exchange.non_iid or (view.needs_state and is_confirmed and group.is_majority)
-        if losses and losses.donor > losses.own and is_excused:
-            losses = None
-        decision = decide_replacement(view, group, losses)
-        if decision.action == "replace" and donor_loss is not None:
-            self._check_anchor(state, with_margin(donor_loss, CLEAR_MARGIN), cancelled)
-        is_unconfirmed = losses is None and len(group.holders) == 1 and group.summary.round
-        is_open = not self.replica.clock.amendment.access.is_invitation_only
-        if decision.action == "replace" and is_unconfirmed and is_open:
-            logger.warning(
-                "the model and the round of peer %s cannot be verified, and no other peer confirms them; if you do "
-                "not trust that peer, use an invitation-only run",
-                min(group.holders)[:8],
-            )
-        return decision
-
-    def _follow(self, state: State, group: Group, decision: Decision) -> None:
-        own = self.replica.summary
-        state.round = group.summary.round
-        state.tokens = group.summary.tokens
-        # The holders may have ended their loops early. Going back to their round would resume training on their model.
-        if decision.reason == "final" and own.is_done:
-            state.round = max(state.round, own.round)
-            state.tokens = max(state.tokens, own.tokens)
-        if state.init_hash == self.replica.state.init_hash:
-            state.origin = self.replica.state.origin  # The donor's is only a claim.
-        if decision.action == "replace":
-            self.replace_state(state)
-        else:
-            self.replica.set_round(state.round, state.tokens)
-
-    def _check_anchor(self, state: State, max_loss: float, cancelled: Callable[[], bool]) -> None:
-        """Discard a donor's outer momentum if following it for one local update raises the loss above `max_loss`."""
-        ahead = temporary_copy(_Extrapolation(state), self.validator.folder)
-        if (loss := self.validator.measure_privately(ahead, cancelled)) is None or loss > max_loss:
-            state.anchor = state.weights

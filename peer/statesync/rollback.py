@@ -1,22 +1,17 @@
-"""Apply the organizer's rollback in the organizer's own home. All other peers download its weights from there."""
+"""Keep the checkpoint of a rollback in the organizer's home, from where its weights spread to all other peers."""
 
 from __future__ import annotations
 
-import logging
 import os
 import shutil
 from pathlib import Path
 
 from peer.errors import ConfigError
-from peer.replica.checkpoints import checkpoint, checkpoint_list
+from peer.replica.checkpoints import checkpoint
 from peer.replica.state import all_finite
-from peer.run.amendment import Rollback
 from peer.run.definition import Run
-from peer.statesync.resume import CheckpointLoader
 from peer.system import files
 from peer.system.home import Home
-
-logger = logging.getLogger(__name__)
 
 
 def pin_checkpoint(home: Home, run: Run, path: Path) -> None:
@@ -47,27 +42,3 @@ def pin_checkpoint(home: Home, run: Run, path: Path) -> None:
         raise ConfigError(f"cannot keep checkpoint '{path}': {files.disk_error_advice(error, home.path)}") from error
     finally:
         shutil.rmtree(new, ignore_errors=True)
-
-
-class RollbackFollower:
-    """Handles each rollback once."""
-
-    def __init__(self, loader: CheckpointLoader) -> None:
-        self._loader = loader
-        self._generation = 0
-
-    async def follow(self, order: Rollback | None) -> None:
-        """Continue from the checkpoint that a new order names, if this home has it."""
-        loader = self._loader
-        if order is None or order.generation <= max(self._generation, loader.replica.status.generation):
-            return
-        logger.info("the organizer has rolled the run back to round %d", order.round)
-        pinned = loader.home.rollback
-        try:
-            if pinned.exists() and checkpoint_list.select(loader.home.path, str(pinned)).sha256 == order.sha256:
-                state = await loader.read(str(pinned))
-                state.generation = order.generation
-                await loader.restore(state, "checkpoint", "rollback", "the organizer has rolled the run back")
-        except ConfigError as error:
-            logger.warning("cannot load the rollback checkpoint: %s. Repeat `peer run rollback`.", error)
-        self._generation = order.generation

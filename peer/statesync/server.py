@@ -39,6 +39,12 @@ from peer.system import files, runtime
 MAX_READERS = 8
 """Maximum number of peers that download at the same time. Further requests are refused as "busy"."""
 
+MAX_JOINERS = 2
+"""The lower limit for peers that catch up from a member, whose uplink they share.
+
+The sooner the first ones are complete, the sooner they serve the others, so the number of holders grows exponentially.
+"""
+
 SNAPSHOT_BYTES_PER_S = 1_000_000
 """Maximum average rate at which other peers can make this peer write snapshots. Until then, a snapshot is reused."""
 
@@ -103,7 +109,8 @@ class StateServer:
         Raises:
             Unreachable: If the connection to the reader is lost.
         """
-        busy = _BUSY if len({*self.readers} - {stream.peer_id}) >= MAX_READERS else None
+        max_readers = MAX_READERS if request.exact or self._replica.is_auxiliary else MAX_JOINERS
+        busy = _BUSY if len({*self.readers} - {stream.peer_id}) >= max_readers else None
         if refusal := check_request(request, self._run.run_id) or busy:
             await refuse(stream, refusal)
             return

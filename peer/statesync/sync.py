@@ -1,9 +1,10 @@
 """Catch up with the swarm, before training and during it.
 
-    collect ballots ─► choose a model ─► download it ─► vote again ─► measure both models ─► replace
-    `ballots`          `replacement`     `fetcher`                    `replacer`
+    collect ballots ─► choose a model ─► download it ─► ask again ─► measure both models ─► replace
+    `ballots`          `replacement`     `fetcher`                   `replacer`
 
-States from the peer's own home are loaded by `resume`, `recovery` and `rollback`.
+A peer that is behind leaves the swarm until it has caught up, because its steps would be lost. It keeps training during
+the download only if waiting has already failed, or if one member's claim would otherwise stop a whole swarm.
 """
 
 from __future__ import annotations
@@ -13,19 +14,22 @@ import itertools
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from peer.errors import ConfigError
 from peer.events import Skip, StateDecision
 from peer.membership.member_list import MemberList
+from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Member
-from peer.net.records.summary import NON_IID_ADVICE, Stage, StateSummary
+from peer.net.records.summary import ID_PREFIX, MAX_REJECTED, NON_IID_ADVICE, Stage, StateSummary
+from peer.replica.auxiliary import AuxiliaryReplica
 from peer.replica.round_clock import STALL_S
-from peer.statesync.ballots import collect_ballots, read_ballots, round_after
+from peer.statesync.ballots import collect_ballots, extrapolate, read_ballots
 from peer.statesync.donors import Backoff, rank_donors
 from peer.statesync.fetcher import Candidate, StateFetcher
-from peer.statesync.replacement import Decision, Group, find_groups
+from peer.statesync.replacement import Decision, Group, SwarmView, find_candidates
 from peer.statesync.replacer import StateReplacer
 from peer.statesync.witnesses import MIN_WITNESSES
 from peer.system import runtime
@@ -45,13 +49,10 @@ DOWNLOAD_SHARE = 0.2
 SEARCHES, SEARCH_PAUSE_S = 10, 3.0
 """Maximum number of donor searches by a peer without initial weights, and the delay between searches in seconds."""
 
-BUSY_S, MAX_BUSY_S = 600.0, 3600.0
-"""Time that an untrained peer waits per busy or silent donor, and the maximum for any number of donors, in seconds.
+BUSY_S, BUSY_ROUNDS, MAX_AWAITED = 600.0, 60, 6
+"""A peer waits this many seconds and at least this many rounds per busy donor, for up to this many donors."""
 
-Peers that have already trained retry in the background instead of waiting.
-"""
-
-OUTVOTED = Decision("keep", "outvoted", "the swarm has changed during the download")
+OUTDATED = Decision(False, "outdated", "that model is no longer ahead")
 
 logger = logging.getLogger(__name__)
 
@@ -59,7 +60,7 @@ logger = logging.getLogger(__name__)
 class _Choice(NamedTuple):
     """A model to download, all of its holders, and those of them that can be asked for it, in order of preference."""
 
-    summary: StateSummary
+    group: Group
     holders: list[Member]
     donors: list[Member]
 
@@ -67,30 +68,18 @@ class _Choice(NamedTuple):
 class StateSync:
     """Replaces a peer's state with that of other peers, according to the rule in `peer.statesync.replacement`.
 
-    Args:
-        suspend_exchanges: Function that returns a context manager. Exchanges are suspended while the state is being
-            replaced, because open exchanges refer to the old weights.
-
     Attributes:
         is_busy: Whether `poll` is downloading or measuring a state.
-        has_met_swarm: Whether a member has answered the last vote, and no model was left to download.
+        has_met_swarm: Whether a member has answered the last poll, and no model was left to download.
         obstacle: The reason if this peer has rejected the last model that it measured, or else an empty string.
     """
 
-    def __init__(
-        self,
-        members: MemberList,
-        replacer: StateReplacer,
-        home: Home,
-        events: EventLog,
-        suspend_exchanges: Callable[[], AbstractContextManager[None]] = nullcontext,
-    ) -> None:
+    def __init__(self, members: MemberList, replacer: StateReplacer, home: Home, events: EventLog) -> None:
         self._members = members
         self._replacer = replacer
         self._replica = replacer.replica
         self._run = replacer.replica.run
         self._events = events
-        self._suspend_exchanges = suspend_exchanges
         self.fetcher = StateFetcher(members, self._replica, home, events, lambda donor: self._reject([donor]))
         self.is_busy = False
         self.has_met_swarm = False
@@ -99,7 +88,8 @@ class StateSync:
         self._backoffs = defaultdict[tuple[int, Stage], Backoff](Backoff)
         self._backoff = Backoff()  # that of the latest download
         self._download_s = 0.0
-        self._is_tied = False
+        self._patience_s = 0.0  # how long the donors of the last attempt are worth waiting for
+        self._has_waited_in_vain = False
         self._has_warned_of_progress = False
         self._random = runtime.rng()
 
@@ -107,15 +97,16 @@ class StateSync:
 
     async def catch_up(self) -> bool:
         """Look for a better state before training starts, and return whether a donor's state was adopted."""
-        has_vote = not self._needs_state
-        is_replaced = False
         for _ in range(MAX_DOWNLOADS):
-            if (candidate := await self._wait_for_donor(has_vote)) is None:
+            if (candidate := await self._wait_for_donor()) is None:
                 break
-            is_replaced |= (await self._consider(candidate, has_vote)).action == "replace"
-            if has_vote or (is_replaced and not self._is_tied):  # A new peer considers both sides of a tie.
+            decision = await self._consider(candidate)
+            if decision.replaces:
+                self._has_waited_in_vain = False
+                return True
+            if decision.reason == "unmeasured":
                 break
-        return is_replaced
+        return False
 
     async def download_initial_weights(self) -> None:
         """Download a state from another peer because the initial weights are not available locally.
@@ -147,12 +138,13 @@ class StateSync:
         if len(live := self._members.trainers) > 1 and all(each.peer_id in mismatches for each in live):
             raise ConfigError(f"{mismatches[live[0].peer_id]}; build the same model as the other peers")
 
-    async def _wait_for_donor(self, has_vote: bool) -> Candidate | None:
-        """Download a state. A peer that has no trained weights waits for donors that are busy or silent."""
+    async def _wait_for_donor(self) -> Candidate | None:
+        """Download a state, and wait for its donors if they are busy or silent."""
         pauses = Backoff()
-        began_s = runtime.monotonic()
-        while (candidate := await self.fetch(True, has_vote)) is None and self._needs_state:
-            if runtime.monotonic() - began_s >= min(BUSY_S * self.fetcher.busy_donors, MAX_BUSY_S):
+        busy_since_s = None
+        while (candidate := await self.fetch(is_waiting=True)) is None:
+            busy_since_s = busy_since_s or runtime.monotonic()
+            if runtime.monotonic() - busy_since_s >= self._patience_s:
                 break
             logger.info("%s cannot serve this peer yet; retrying shortly", counted(self.fetcher.busy_donors, "donor"))
             # Add jitter so that waiting peers do not all retry at the same time.
@@ -161,38 +153,65 @@ class StateSync:
 
     # ------------------------------------------------------------------ during training
 
-    async def poll(self, min_stage: Stage = Stage.TRAINING) -> None:
-        """Adopt a better state if the records suggest that there is one whose holders have reached `min_stage`."""
-        voters = read_ballots(self._members, self._replica)
-        choice = self._choose(voters, self._find_groups(voters))
+    async def poll(self, min_stage: Stage = Stage.TRAINING, can_wait: bool = False) -> bool:
+        """Adopt a better state if the records suggest that there is one whose holders have reached `min_stage`.
+
+        Returns:
+            Whether this peer should instead stop training and call `catch_up`. Always False unless `can_wait` is set.
+        """
+        records = read_ballots(self._members, self._replica)
+        view = self._view(records)
+        self._keep_pace(view)
+        if not (candidates := self._find_candidates(view)):
+            self._has_waited_in_vain = False
+            self._set_rejected(())
+        choice = self._choose(records, candidates)
         if choice is None or not choice.donors:
             self._backoff.reset_pause()
-            if voters:
+            if records:
                 await self.fetcher.delete()
-            return
-        backoff = self._backoff = self._backoff_of(choice.summary)
-        if choice.summary.stage < min_stage or runtime.monotonic() < backoff.next_s:
-            return
+            return False
+        backoff = self._backoff = self._backoff_of(choice.group.summary)
+        if choice.group.summary.stage < min_stage or runtime.monotonic() < backoff.next_s:
+            return False
         try:
             self.is_busy = True
+            if can_wait and not self._has_waited_in_vain and await self._ask(is_waiting=True) is not None:
+                return True
             if (candidate := await self.fetch()) is not None:
                 await self._consider(candidate)
+            return False
         finally:
             self.is_busy = False
-        backoff.next_s = max(backoff.next_s, runtime.monotonic() + backoff.take_pause() * self._random.uniform(1, 1.5))
+            pause_s = backoff.take_pause() * self._random.uniform(1, 1.5)
+            backoff.next_s = max(backoff.next_s, runtime.monotonic() + pause_s)
+
+    async def check_rejections(self) -> None:
+        """Let an auxiliary peer give up one member's model, if more members have measured it as worse than train it."""
+        if isinstance(self._replica, AuxiliaryReplica) and (fallback := self._replica.fallback) is not None:
+            view = self._view(read_ballots(self._members, self._replica))
+            if view.count_rejections([self._members.peer_id], view.own) > len(view.partners):
+                await self._replacer.fall_back(fallback)
+
+    def _keep_pace(self, view: SwarmView) -> None:
+        """End this peer's round if a partner has ended it, and there has been time for that."""
+        own = view.own
+        if (round_s := self._run.round_seconds) and view.now_s - own.start_s >= own.round * round_s:
+            partners = view.partners
+            if any(each.round > own.round for each in self._members.live if each.peer_id in partners):
+                self._replica.queue.send("pace", partial(self._replica.clock.cut_short, own.round))
 
     def retry_donors(self) -> None:
         """End all delays, because this peer is done and has no training time left to lose."""
         self._backoffs.clear()
 
-    # ------------------------------------------------------------------ voting and downloading
+    # ------------------------------------------------------------------ choosing and downloading
 
-    async def fetch(self, is_waiting: bool = False, has_vote: bool = True) -> Candidate | None:
-        """Hold a vote, and download the swarm's model if it is not this peer's. A partial download is resumed.
+    async def fetch(self, is_waiting: bool = False) -> Candidate | None:
+        """Ask the members, and download a model that is ahead of this peer's. A partial download is resumed.
 
         Args:
             is_waiting: Whether training waits for the result.
-            has_vote: See `SwarmView`.
 
         Returns:
             The state and its donors, or None if no download is needed or no donor has provided a state.
@@ -200,15 +219,16 @@ class StateSync:
         Raises:
             ConfigError: If the download cannot be stored, and training waits for it because it has no other weights.
         """
-        voters, answers = await collect_ballots(self._members, self._replica)
-        groups = self._find_groups(voters, has_vote)
-        choice = self._choose(voters, groups)
-        self._is_tied = len(groups) > 1
-        self.has_met_swarm = choice is None and any(map(self._is_possible, answers))
-        self.fetcher.busy_donors = len(choice.holders) if choice and not choice.donors else 0
-        if choice is None or not choice.donors:
+        self._patience_s = 0.0
+        self.fetcher.busy_donors = 0
+        if (choice := await self._ask(is_waiting)) is None:
             return None
-        self._backoff = self._backoff_of(choice.summary)
+        self._has_waited_in_vain |= is_waiting  # until the model has been adopted
+        if not choice.donors:  # The holders have died, and their records will expire, or they cannot be dialed.
+            self.fetcher.busy_donors = len(choice.holders)
+            self._patience_s = BUSY_S * min(len(choice.holders), MAX_AWAITED) if self._needs_state else LIFE_S
+            return None
+        self._backoff = self._backoff_of(choice.group.summary)
         # Without witnesses, a rejected mixture does not reveal who is at fault, so the donors are then tried singly.
         is_suspect = any(self._backoff.count(each.peer_id) for each in choice.holders)
         can_mix = len(choice.holders) > MIN_WITNESSES or not is_suspect
@@ -220,19 +240,41 @@ class StateSync:
             self._events.write(Skip(None, "failed", "state-sync", str(error)))
             await self.fetcher.delete()  # This peer's own checkpoints are more important.
             return None
+        busy_s = max(BUSY_S, BUSY_ROUNDS * (self._run.round_seconds or 0.0))
+        self._patience_s = busy_s * min(self.fetcher.busy_donors, MAX_AWAITED)
         if candidate is not None:
             self._download_s = candidate.seconds
             if not is_waiting:  # A download before training has not used any training time.
                 self._backoff.next_s = runtime.monotonic() + candidate.seconds * (1 / DOWNLOAD_SHARE - 1)
         return candidate
 
+    async def _ask(self, is_waiting: bool) -> _Choice | None:
+        """Ask the members for their current summaries, and choose a model to download."""
+        voters, answers = await collect_ballots(self._members, self._replica)
+        view = self._view(voters)
+        candidates = self._find_candidates(view)
+        if is_waiting:  # One member could stall this peer, so its claim is followed up once this peer has partners.
+            lone = [each for each in candidates if each.sole_trainer and not _is_contested(view, each)]
+            # A newcomer needs the less advanced of two such models in order to judge the other.
+            lone = lone[::-1] if view.needs_state else lone
+            candidates = [each for each in candidates if not each.sole_trainer] + lone
+        choice = self._choose(voters, candidates)
+        self.has_met_swarm = choice is None and any(map(self._is_possible, answers))
+        return choice
+
     @property
     def _needs_state(self) -> bool:
-        return self._replacer.view().needs_state
+        return self._replacer.view.needs_state
 
-    def _find_groups(self, voters: Sequence[Member], has_vote: bool = True) -> list[Group]:
-        possible = list(filter(self._is_possible, voters))
-        return find_groups(self._replacer.view(possible, self._members.quorum, has_vote))
+    def _view(self, voters: Sequence[Member]) -> SwarmView:
+        others = {each.peer_id: each.summary for each in voters if self._is_possible(each)}
+        return replace(self._replacer.view, others=others, now_s=self._members.now())
+
+    def _find_candidates(self, view: SwarmView) -> list[Group]:
+        candidates = find_candidates(view)
+        if isinstance(replica := self._replica, AuxiliaryReplica) and not view.needs_state:
+            return [each for each in candidates if _may_follow(replica, each)]
+        return candidates
 
     def _is_possible(self, voter: Member) -> bool:
         is_possible = self._members.is_possible(voter.summary)
@@ -258,7 +300,10 @@ class StateSync:
                 donors = rank_donors(ready, self._members.peer_id, self._run.exchange.max_lag)
                 donors.sort(key=lambda each: not self._members.is_auxiliary(each.peer_id))
                 donors.sort(key=lambda each: (backoff.count(each.peer_id), each.peer_id != self.fetcher.donor))
-                return _Choice(group.summary, holders, donors)
+                order = self._members.amendment.rollback
+                if order and self._needs_state and len(donors) <= MIN_WITNESSES:  # Nothing could check another donor.
+                    donors = [each for each in donors if each.peer_id == order.donor] or donors
+                return _Choice(group, holders, donors)
         return None
 
     def _backoff_of(self, model: StateSummary) -> Backoff:
@@ -267,67 +312,85 @@ class StateSync:
     def _reject(self, donors: Iterable[str], is_certain: bool = True) -> None:
         lag_s = self._run.exchange.max_lag * self._replica.status.round_s
         backoff_s = max(MIN_BACKOFF_S, 2 * lag_s, self._download_s / DOWNLOAD_SHARE)
-        self._backoff.reject(donors, runtime.monotonic(), backoff_s if is_certain else 0.0)
+        for donor in donors:
+            rest_s = LIFE_S if self._members.is_auxiliary(donor) else backoff_s  # It soon falls back to another model.
+            self._backoff.reject([donor], runtime.monotonic(), rest_s if is_certain else 0.0)
+
+    def _set_rejected(self, holders: Iterable[str]) -> None:
+        """Publish whose model has measured worse, for the peers that cannot measure it."""
+        ordered = sorted(holders, key=lambda each: (not self._members.is_auxiliary(each), each))
+        rejected = tuple(each[:ID_PREFIX] for each in ordered[:MAX_REJECTED])
+        if rejected != self._replica.summary.rejected:
+            self._replica.queue.send("rejected", partial(self._replica.record_rejected, rejected))
 
     # ------------------------------------------------------------------ measuring and replacing
 
-    async def _consider(self, candidate: Candidate, has_vote: bool = True) -> Decision:
-        """Repeat the vote, apply the replacement rule to a downloaded state, and delete the download."""
+    async def _consider(self, candidate: Candidate) -> Decision:
+        """Ask the members again, apply the replacement rule to a downloaded state, and delete the download."""
         replica = self._replica
-        group = await self._vote_again(candidate, has_vote)
+        voters, _ = await collect_ballots(self._members, replica)
+        view = self._view([candidate.donor, *voters])  # The donor may have left.
+        group = next((each for each in self._find_candidates(view) if _is_source(each, candidate)), None)
         viewed_s = replica.clock.now()
         max_wait_s = 2 * replica.status.step_s + max(STALL_S, self._run.exchange.max_lag * replica.status.round_s)
 
         def consider(cancelled: Callable[[], bool]) -> Decision:
             # If the training loop has paused since the download, the state keeps its round and is replaced again.
             since_s = viewed_s if replica.clock.now() - viewed_s <= max_wait_s else replica.clock.now()
-            decision = OUTVOTED
+            decision = OUTDATED
             if group is not None:
                 decision = self._replacer.consider(candidate.state, group, candidate.is_confirmed, cancelled)
             # On a slow device, the swarm may complete further rounds while this peer evaluates and saves the models.
-            round = round_after(replica.clock.round, replica.clock.now() - since_s, candidate.donor, replica)
-            if decision.action != "keep" and round > replica.clock.round:
-                replica.set_round(round, replica.state.tokens)
-            self._log_decision(decision, candidate, group)
+            present = extrapolate(candidate.donor.with_summary(replica.summary), replica.clock.now() - since_s, replica)
+            if decision.replaces and present.round > replica.clock.round:
+                replica.set_round(present.round, present.summary.tokens)
+            self._log_decision(decision, candidate)
             return decision
 
         try:
-            with self._suspend_exchanges():
+            with self._replacer.suspend_exchanges():
                 decision = await replica.queue.run(consider)
         finally:
             # A cancelled job may still adopt what it has measured, so no later download may write to the same file.
             await self.fetcher.delete()
-        if decision.action == "keep" and decision.reason != "unmeasured":
+        if group is not None and decision.replaces and _is_contested(view, group):
+            self._reject(group.holders)  # With a copy of the swarm's model, it could repeat its claim at once.
+        elif not decision.replaces and decision.reason != "unmeasured":
             suspects = group.holders if group and candidate.is_confirmed else candidate.sources
             self._reject(suspects, is_certain=candidate.is_confirmed or len(suspects) == 1)
+            if decision.reason in ("worse", "non-finite") and not view.needs_state:
+                self._set_rejected(group.holders if group else suspects)
         return decision
 
-    async def _vote_again(self, candidate: Candidate, has_vote: bool) -> Group | None:
-        """Return the group from which a state has come, if that group still wins the vote."""
-        voters, _ = await collect_ballots(self._members, self._replica)
-        model = candidate.state.generation, candidate.state.init_hash[:16]
-        for group in self._find_groups([candidate.donor, *voters], has_vote):  # The donor may have left.
-            is_same_model = model == (group.summary.generation, group.summary.init_hash)
-            if is_same_model and candidate.donor.peer_id in group.holders:
-                return group
-        return None
-
-    def _log_decision(self, decision: Decision, candidate: Candidate, group: Group | None) -> None:
+    def _log_decision(self, decision: Decision, candidate: Candidate) -> None:
         donor = candidate.donor.peer_id
         round = self._replica.clock.round
-        outcome = {
-            "replace": f"continuing at round {round} with",
-            "rejoin": f"moving to the swarm's round {round} without adopting",
-            "keep": "rejected",
-        }[decision.action]
+        outcome = f"continuing at round {round} with" if decision.replaces else "rejected"
         others = f" and {counted(len(helpers), 'other')}" if (helpers := candidate.sources - {donor}) else ""
         detail = f"{outcome} the weights of peer {donor[:8]}{others}: {decision.detail}"
-        if decision.reason == "worse" and group and group.is_majority and not self._needs_state:
-            detail += ". Most peers hold the worse model, and they do not follow a minority"
+        if decision.reason == "worse" and not self._needs_state:
+            detail += ". To use that model anyway, join with a new --home"
             if self._run.organizer:
-                detail += "; the organizer can make them continue from a checkpoint with `peer run rollback`"
-            detail += ". To use their model anyway, join with a new --home"
+                detail += "; the organizer can make its holders give it up with `peer run rollback`"
         if decision.reason == "worse" and not self._run.exchange.non_iid:
             detail += f". {NON_IID_ADVICE}"
         self.obstacle = f"this peer has {detail}" if decision.reason == "worse" else ""
-        self._events.write(StateDecision(round, donor, decision.action == "replace", decision.reason, detail))
+        self._events.write(StateDecision(round, donor, decision.replaces, decision.reason, detail))
+
+
+def _is_contested(view: SwarmView, group: Group) -> bool:
+    """Return whether one member claims to be ahead of several that are training together."""
+    return bool(group.sole_trainer and view.partners) and not view.needs_state
+
+
+def _may_follow(replica: AuxiliaryReplica, group: Group) -> bool:
+    """Return whether an auxiliary peer, which cannot measure a model, may take it on the word of its holders."""
+    if group.sole_trainer is None:
+        return True
+    return group.min_gain is None and replica.allows_claim(group.sole_trainer, group.summary)
+
+
+def _is_source(group: Group, candidate: Candidate) -> bool:
+    state = candidate.state
+    is_same_model = (state.generation, state.init_hash[:16]) == (group.summary.generation, group.summary.init_hash)
+    return is_same_model and candidate.donor.peer_id in group.holders

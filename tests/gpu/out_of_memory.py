@@ -36,6 +36,7 @@ from peer.run.definition import OuterConfig, Run
 from peer.statesync.replacement import Group
 from peer.statesync.replacer import StateReplacer
 from peer.system.event_log import EventLog
+from peer.system.home import Home
 from tests.support.memory_swarm import MemorySwarm, real_time_run, saved_state
 from tests.support.second_device import twin
 from tests.support.second_device.twin import CARD
@@ -62,7 +63,7 @@ class Peer:
         self.state = State(self.weights, buffers={"count": torch.full((2,), float(seed)).to("twin")}, init_hash="same")
         self.replica = Replica(RUN, self.state, inner, {"anchor": SHAPES} if offloaded else {}, now=lambda: 0.0)
         self.validator = Validator(self.replica, self.loss, lambda event: None)
-        self.replacer = StateReplacer(self.validator)
+        self.replacer = StateReplacer(self.validator, Home("unused"), lambda event: None)
         for _ in range(steps):
             self.step()
 
@@ -310,15 +311,15 @@ def test_a_donors_state_is_adopted_only_after_it_has_been_measured(optimizer: st
     donor = Peer(optimizer, seed=8)
     donor.replica.set_round(50, 0)
     served = on_host(donor.replica.capture())
-    group = Group(frozenset({"ben", "cat"}), donor.replica.summary, is_majority=True)
+    group = Group(frozenset({"ben", "cat"}), donor.replica.summary)
     actions = []
 
     def prepare() -> tuple[Peer, Callable[[], object]]:
         peer = Peer(optimizer, offloaded)
-        return peer, lambda: actions.append(peer.replacer.consider(replace(served), group).action)
+        return peer, lambda: actions.append(peer.replacer.consider(replace(served), group).replaces)
 
     assert set(outcomes(prepare)) == {"before"}
-    assert actions[0] == actions[-1] == "replace" and set(actions[1:-1]) == {"keep"}
+    assert actions[0] and actions[-1] and set(actions[1:-1]) == {False}
 
 
 @pytest.mark.parametrize("offloaded", [False, True])

@@ -82,7 +82,7 @@ def verdict_from_one_slice() -> Iterator[None]:
 @contextmanager
 def highest_round_wins() -> Iterator[None]:
     """A peer follows whoever reports the highest round, if that peer's model has a lower loss."""
-    with patch.object(replacement, "_median_summary", lambda view, votes, _: max(votes, key=lambda each: each.round)):
+    with patch.object(replacement, "is_plausible", lambda *_: True):
         yield
 
 

@@ -68,7 +68,8 @@ class Joiner:
         events = EventLog(self.home.events)
         self.replica = ManualReplica(run, weights_of(0))
         self.replica.weights_status = "initial"
-        self.replacer = StateReplacer(Validator(self.replica, self.loss, events.write))
+        self.validator = Validator(self.replica, self.loss, events.write)
+        self.replacer = StateReplacer(self.validator, self.home, events.write)
         self.members = MemberList(self.network, run)
         self.sync = StateSync(self.members, self.replacer, self.home, events)
 
@@ -82,7 +83,7 @@ class Joiner:
     async def fetch(self) -> Candidate:
         """Download a state, retrying while donors are busy."""
         await self.network.start(refuse_calls)
-        while (found := await self.sync.fetch()) is None:
+        while (found := await self.sync.fetch(is_waiting=True)) is None:
             assert self.sync.fetcher.busy_donors
             await asyncio.sleep(0.1)
         return found

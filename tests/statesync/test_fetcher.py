@@ -27,7 +27,7 @@ from peer.run.amendment import Amendment, Rollback
 from peer.run.definition import Run
 from peer.statesync.download import OVERDUE_S
 from peer.statesync.fetcher import MAX_GAP_LAGS
-from peer.statesync.server import MAX_READERS
+from peer.statesync.server import MAX_JOINERS
 from peer.system import runtime
 from tests.statesync.fake_donor import (
     LAG,
@@ -128,7 +128,7 @@ async def test_the_blocks_of_a_donor_that_leaves_are_kept(hub: MemoryHub, tmp_pa
     ann.fault = leave
     joiner = Joiner(hub, tmp_path)
     if not can_measure:
-        joiner.replacer.validator.eval_fn = None
+        joiner.validator.eval_fn = None
     assert await joiner.catch_up()
     assert blocks_by_donor(joiner.replica.state, ann, ben) == {"ann": 3, "ben": BLOCKS - 3}
     assert joiner.network.fragments == BLOCKS and not blamed(joiner)
@@ -165,7 +165,7 @@ async def test_twenty_joiners_spread_over_the_donors(hub: MemoryHub, tmp_path: P
     joiners = [Joiner(hub, tmp_path, f"new{number}") for number in range(20)]
     candidates = await asyncio.gather(*(joiner.fetch() for joiner in joiners))
     blocks = sum((blocks_by_donor(each.state, *donors) for each in candidates), Counter[str]())
-    assert blocks.keys() == {donor.name for donor in donors} and max(readers.values()) <= MAX_READERS
+    assert blocks.keys() == {donor.name for donor in donors} and max(readers.values()) <= MAX_JOINERS
     assert max(blocks.values()) <= 1.5 * 20 * BLOCKS / len(donors)
 
 
@@ -190,7 +190,7 @@ async def test_one_donor_of_three_poisons_nothing_and_gets_nobody_blamed(
     eve.fault = uplink(0.1)
     joiner = Joiner(hub, tmp_path)
     if not can_measure:
-        joiner.replacer.validator.eval_fn = None
+        joiner.validator.eval_fn = None
     assert await joiner.catch_up()
     assert eve.served and "?" not in blocks_by_donor(joiner.replica.state, *honest)
     assert blamed(joiner) <= {"eve"}

@@ -16,9 +16,12 @@ from peer.replica.replica import Replica
 from peer.replica.state import State
 from peer.replica.validator import Validator
 from peer.statesync.replacement import Group
-from peer.statesync.replacer import StateReplacer
+from peer.statesync.replacer import RecoveryPolicy, StateReplacer
+from peer.system.home import Home
 
 RUN = peer.Run("replaced", rounds=10, inner_steps=4)
+HOME = Home("unused")
+GROUP = Group(frozenset("bc"), StateSummary(8, tokens=800, init_hash="a"))
 
 
 def trained_replica(value: float, steps: int, init_hash: str = "a") -> Replica:
@@ -31,7 +34,7 @@ def trained_replica(value: float, steps: int, init_hash: str = "a") -> Replica:
 
 
 def replacer_of(replica: Replica) -> StateReplacer:
-    return StateReplacer(Validator(replica, None, lambda _: None))
+    return StateReplacer(Validator(replica, None, lambda _: None), HOME, lambda _: None)
 
 
 def test_a_loaded_state_equals_the_saved_one_in_every_part() -> None:
@@ -73,13 +76,13 @@ def test_a_new_round_reopens_a_final_model_and_outdates_what_was_measured_before
 
 
 @pytest.mark.parametrize("init_hash", ["a", "b"])
-def test_an_adopted_state_has_the_voted_round_and_the_peers_own_position(init_hash: str) -> None:
+def test_an_adopted_state_has_the_holders_round_and_the_peers_own_position(init_hash: str) -> None:
     replica, donor = trained_replica(1.0, 2), trained_replica(5.0, 3, init_hash)
     replica.set_shard(3)
     origin = replica.state.origin
     state = replace(donor.capture(), round=9, tokens=10**9, shard=8, origin=(7.0,) * SIZE)
-    group = Group(frozenset("bc"), StateSummary(8, tokens=800, init_hash=init_hash), is_majority=True)
-    assert replacer_of(replica).consider(state, group).action == "replace"
+    group = Group(frozenset("bc"), StateSummary(8, tokens=800, init_hash=init_hash))
+    assert replacer_of(replica).consider(state, group).replaces
     own = replica.state
     assert torch.equal(own.weights["w"], donor.state.weights["w"])
     assert (own.round, own.tokens, own.step, own.work, own.shard) == (8, 800, 2, 2, 3)
@@ -94,7 +97,7 @@ def test_a_peer_that_is_done_does_not_go_back_to_the_round_of_a_final_model(
     replica.set_round(9, 90)
     replica.end_loop()
     summary = StateSummary(6, tokens=60, init_hash="a", is_done=is_done, is_final=is_final)
-    replacer_of(replica).consider(trained_replica(5.0, 3).capture(), Group(frozenset("bc"), summary, True))
+    replacer_of(replica).consider(trained_replica(5.0, 3).capture(), Group(frozenset("bc"), summary))
     assert (replica.state.round, replica.state.tokens) == expected
 
 
@@ -107,14 +110,21 @@ def test_the_old_weights_are_saved_first_and_a_rollback_forgets_the_best_loss(ge
     checkpoints = Mock()
     for method in (checkpoints.keep_replaced, checkpoints.save_in_background):
         method.side_effect = lambda state: saved.append(round(state.weights["w"][0].item()))
-    StateReplacer(validator, checkpoints).replace_state(
-        replace(trained_replica(5.0, 1).capture(), generation=generation)
-    )
+    state = replace(trained_replica(5.0, 1).capture(), generation=generation)
+    StateReplacer(validator, HOME, lambda _: None, checkpoints).consider(state, GROUP)
     assert saved == [1, 5] and (validator.monitor is monitor) == (not generation)
 
 
 def test_untrained_weights_do_not_displace_the_last_replaced_checkpoint() -> None:
     checkpoints = Mock()
-    replacer = StateReplacer(Validator(trained_replica(1.0, 0), None, lambda _: None), checkpoints)
-    replacer.replace_state(trained_replica(5.0, 1).capture())
+    replacer = StateReplacer(
+        Validator(trained_replica(1.0, 0), None, lambda _: None), HOME, lambda _: None, checkpoints
+    )
+    assert replacer.consider(trained_replica(5.0, 1).capture(), GROUP).replaces
     assert not checkpoints.keep_replaced.called
+
+
+def test_repeated_failures_roll_back_further_and_rare_ones_do_not() -> None:
+    policy = RecoveryPolicy()
+    firsts = [policy.record_failure(round)[:1] for round in (100, 200, 200, 190, 150, 205)]
+    assert firsts == [("anchor",), ("anchor",), ("latest",), ("best",), ("donor",), ()]

@@ -20,7 +20,7 @@ from peer.net.wire.peer_pb2 import BlockRequest, Message, StateRequest
 from peer.replica.state import State, Tensors
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import MAX_TRIES, Download, Progress
-from peer.statesync.server import MAX_READERS, SNAPSHOT_BYTES_PER_S, StateServer
+from peer.statesync.server import MAX_JOINERS, MAX_READERS, SNAPSHOT_BYTES_PER_S, StateServer
 from peer.statesync.state_file import StateFile
 from peer.statesync.transfer import SLOW_TIMEOUT_S
 from tests.statesync.fake_donor import RUN, FakeDonor, start_client, start_donors
@@ -105,7 +105,7 @@ async def test_the_weights_lock_is_held_for_one_block_at_a_time(tmp_path: Path, 
 
 async def test_a_joiner_with_many_streams_counts_once(tmp_path: Path) -> None:
     ann = await start_donor(tmp_path)
-    names = ["eve"] * MAX_READERS + [f"ben{number}" for number in range(MAX_READERS)]
+    names = ["eve"] * MAX_READERS + [f"ben{number}" for number in range(MAX_JOINERS)]
     answers = [(await request_state(ann, name))[1] for name in names]
     assert [answer.abort.reason for answer in answers] == [""] * (len(names) - 1) + ["busy"]
 

@@ -11,7 +11,7 @@ import torch
 
 from peer.net.memory_network import MemoryHub
 from peer.net.wire.peer_pb2 import Message
-from peer.statesync.server import MAX_READERS
+from peer.statesync.server import MAX_JOINERS
 from tests.statesync.fake_donor import (
     LAG,
     RUN,
@@ -191,7 +191,7 @@ async def test_twenty_concurrent_joiners_get_the_state_while_their_donors_train(
     exchanges = {name: len(swarm.events(name, "exchange")) for name in donors}
     await swarm.until(lambda: all(len(swarm.events(name, "round")) >= rounds[name] + 1 for name in donors))
     await swarm.until(lambda: all(len(swarm.events(name, "exchange")) > exchanges[name] for name in donors))
-    assert all(len(set(swarm.node(name).state_server.readers)) <= MAX_READERS for name in donors)
+    assert all(len(set(swarm.node(name).state_server.readers)) <= MAX_JOINERS for name in donors)
 
     gate.set()
     async with asyncio.timeout(VIRTUAL_DEADLINE_S):
@@ -222,13 +222,14 @@ async def test_one_download_suffices_on_a_slow_connection_while_the_swarm_trains
     async def advance(rounds: int = 1) -> None:
         for donor in donors:
             donor.state.round += rounds
+            donor.state.tokens = 10**6 * donor.state.round
             await donor.publish(donor.state.round)
 
     swarm.join("dan", network=PacedNetwork(swarm.hub, "dan", advance))  # two rounds per block
     await swarm.until(lambda: bool(swarm.events("dan", "start")))
     assert swarm.events("dan", "start")[0]["round"] == donors[0].state.round >= 10 + 2 * BLOCKS
 
-    # It falls behind again, and downloads while it trains.
+    # It falls behind again while it trains.
     await advance(3 * LAG)
     clock, members = swarm.node("dan").replica.clock, swarm.members("dan")
     await members.refresh()

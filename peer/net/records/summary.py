@@ -25,6 +25,9 @@ CLEAR_MARGIN = 0.10
 CLOCK_TOLERANCE = 1.05
 MAX_ROUND = 10**9
 
+MAX_REJECTED, ID_PREFIX = 4, 12
+"""Maximum number of peers in `StateSummary.rejected`, and the number of digits by which it names each."""
+
 WeightsStatus = Literal["missing", "initial", "trained"]
 
 
@@ -52,6 +55,8 @@ class StateSummary:
         is_done: See `ReplicaStatus.is_done`.
         is_final: Whether the peer has ended its final averaging, so that its weights no longer change.
         fingerprint: The latest measurement of the model of a peer that is done.
+        start_s: See `peer.replica.state.State`.
+        rejected: Some holders of a model that claims more work, but that the peer has measured as worse.
     """
 
     round: int = 0
@@ -64,6 +69,13 @@ class StateSummary:
     is_done: bool = False
     is_final: bool = False
     fingerprint: Fingerprint | None = None
+    start_s: float = 0.0
+    rejected: tuple[str, ...] = ()
+
+    @property
+    def tokens_per_round(self) -> float:
+        """The mean work of all peers in a round."""
+        return self.tokens / max(1, self.round)
 
     @property
     def stage(self) -> Stage:
@@ -88,6 +100,8 @@ class StateSummary:
         message.work_weight = self.work_weight
         message.done = self.is_done
         message.final = self.is_final
+        message.start_s = self.start_s
+        message.rejected.extend(self.rejected)
         if self.fingerprint is not None:
             message.fingerprint.weights.extend(self.fingerprint.weights)
             message.fingerprint.frozen.extend(self.fingerprint.frozen)
@@ -104,7 +118,7 @@ class StateSummary:
         Raises:
             ProtocolError: If a value is out of range.
         """
-        in_range = abs(message.loss) < 1e30  # False for NaN
+        in_range = abs(message.loss) < 1e30 and abs(message.start_s) < 1e30  # False for NaN
         if not in_range or max(message.round, message.loss_round) > MAX_ROUND or len(message.dataset) > 64:
             raise ProtocolError("malformed", "the state summary has values out of range")
         validation = Validation(message.loss, message.loss_round, message.dataset) if message.dataset else None
@@ -125,6 +139,8 @@ class StateSummary:
             is_done=message.done,
             is_final=message.final and fingerprint is not None,
             fingerprint=fingerprint,
+            start_s=message.start_s,
+            rejected=tuple(each[:ID_PREFIX] for each in message.rejected[:MAX_REJECTED]),
         )
 
 

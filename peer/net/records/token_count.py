@@ -21,6 +21,9 @@ It leaves room for a GPU among CPUs that are ten times slower. A peer that is ho
 the others, unless the run's `max_speed` says that such devices are expected.
 """
 
+MAX_GROWTH = 32.0
+"""Multiple of its mean speed so far that a swarm is believed to have had while a peer was away."""
+
 MAX_STEP_RATIO = 4.0
 """The tighter cap for the speeds that set the step size, where an overstatement does more harm than an undercount."""
 

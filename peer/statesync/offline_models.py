@@ -1,0 +1,80 @@
+"""Warn a peer that its work may be lost, because a member that is offline has left a model with more work."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Collection, Sequence
+
+from peer.events import Alarm, Event
+from peer.membership.member_list import MemberList
+from peer.net.records.liveness import LIFE_S, is_fresh
+from peer.net.records.member import Member
+from peer.net.records.summary import RoundLimits, StateSummary
+from peer.replica.replica import Replica
+from peer.statesync.replacement import compare_work
+from peer.system.units import duration
+
+CHECK_S, CHECKS_PER_LOOKUP = 20.0, 15
+"""Interval at which the last records are compared with the models that are online, and how often they are reused."""
+
+
+def find_offline_model(
+    records: Sequence[Member], online: Collection[StateSummary], limits: RoundLimits
+) -> Member | None:
+    """Return the first of the members' last records whose model would replace all that are online."""
+
+    def replaces(one: StateSummary, other: StateSummary) -> bool:
+        if one.generation != other.generation:
+            return one.generation > other.generation
+        return not limits.are_near(one.round, other.round) and compare_work(one, other, limits.max_lag) > 0
+
+    return next((each for each in records if all(replaces(each.summary, other) for other in online)), None)
+
+
+class OfflineModelAlarm:
+    """Raises and clears the alarm "further-model-offline"."""
+
+    def __init__(self, members: MemberList, replica: Replica, log: Callable[[Event], None]) -> None:
+        self._members = members
+        self._replica = replica
+        self._log = log
+        self._is_on = False
+
+    async def run(self) -> None:
+        """Check at once, and then periodically until cancelled."""
+        records: list[Member] = []
+        for checks in itertools.count():
+            if not records or checks % CHECKS_PER_LOOKUP == 0:  # After a suspend, the first lookup may fail.
+                records = await self._members.find_last_records()
+            self._check(records)
+            await asyncio.sleep(CHECK_S)
+
+    def _check(self, records: Sequence[Member]) -> None:
+        members = self._members
+        online = {each.peer_id: each.summary for each in members.live if is_fresh(each, members.now())}
+        offline = [each for each in records if each.peer_id not in online and self._is_offline_model(each)]
+        found = find_offline_model(offline, [self._replica.summary, *online.values()], self._replica.limits)
+        if self._is_on != (found is not None):
+            self._is_on = found is not None
+            detail = self._describe(found) if found else "no member that is offline is far ahead anymore"
+            self._log(Alarm("further-model-offline", self._is_on, detail))
+
+    def _is_offline_model(self, record: Member) -> bool:
+        members = self._members
+        if record.addresses and is_fresh(record, members.now()):
+            return False
+        return record.summary.generation == members.amendment.generation and members.is_possible(record.summary)
+
+    def _describe(self, holder: Member) -> str:
+        access = self._members.amendment.access
+        name = access.invited.get(holder.peer_id, f"peer {holder.peer_id[:8]}")
+        away_s = max(0.0, self._members.now() + LIFE_S - holder.expires_s)
+        detail = (
+            f"{name} went offline {duration(away_s)} ago with a model that is ahead (round {holder.round}, and this "
+            f"peer is at round {self._replica.status.round}), so the work on one of the two will be lost. Ask them to "
+            "come online until this peer has caught up"
+        )
+        if self._replica.run.organizer and not access.auxiliaries:
+            detail += ". To keep the latest model online, the organizer can add a server with: peer run appoint HOST"
+        return detail
