@@ -4,6 +4,9 @@
 Real daemons train a tiny model in network namespaces, behind real NATs, on emulated connections. Their steps are padded
 by sleeping, as if each had its own GPU. Requires Linux and root. Exits with 1 unless all peers end on one model that is
 better than that of the fastest peer alone, or if there is any alarm: nothing in this run calls for one.
+
+With --full-size, four daemons hold the tensors of gpt-125m instead, on connections that are not scaled down. Their
+steps are replaced by a cheap stand-in. Exits with 1 unless they end on one model.
 """
 
 from __future__ import annotations
@@ -15,10 +18,11 @@ import sys
 import time
 from argparse import ArgumentParser, Namespace
 from collections import Counter
-from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -38,11 +42,12 @@ from peer.lm.training.evaluation import HeldOutComparison
 from peer.replica.checkpoints import checkpoint
 from peer.system import event_log, toml
 from peer.system.home import Home
-from tests.support.process_swarm import Processes
+from tests.support.process_swarm import PEER, Processes
 from tests.wan import Line, Lines, Wan
 from tests.wan.nat_topology import Nat, Node, missing_requirement, put_behind
 
 RECIPE = ROOT / "benchmarks" / "grids" / "rehearsal.toml"
+STAND_IN = ROOT / "tests" / "support" / "stand_in_daemon.py"
 PUBLIC, ORGANIZER = "public", "organizer"
 DHT_PORT = 7700
 
@@ -52,8 +57,8 @@ LATENCIES_MS = (5, 15, 30, 60)
 NATS: tuple[Nat, ...] = ("port-restricted", "port-restricted", "port-restricted", "symmetric")
 """The values from which each home draws. The uplinks are scaled down with the model, so the DHT does not use them."""
 
-QUEUE_PACKETS = 16
-END_TIMEOUT_S = 300.0
+QUEUE_PACKETS, MIN_QUEUE_MS = 16, 60.0
+END_TIMEOUT_S, FULL_SIZE_END_TIMEOUT_S = 300.0, 900.0
 
 MAX_DISTANCE = 0.05
 """Limit on the distance of a final model from their mean, relative to the distance trained."""
@@ -71,8 +76,17 @@ class Household:
     @property
     def line(self) -> Line:
         """The emulated connection."""
-        queue_ms = QUEUE_PACKETS * 12 / self.up_mbit
+        queue_ms = max(MIN_QUEUE_MS, QUEUE_PACKETS * 12 / self.up_mbit)
         return Line(self.up_mbit, 5 * self.up_mbit, self.latency_ms, queue_ms=queue_ms, unshaped_port=DHT_PORT)
+
+
+FULL_SIZE_HOMES = {
+    ORGANIZER: Household(0.0, 30, 10, "port-restricted"),
+    "ben": Household(0.0, 10, 30, "port-restricted"),
+    "cat": Household(0.0, 12, 20, "symmetric"),
+    "dan": Household(0.0, 15, 60, "port-restricted"),
+}
+"""For gpt-125m, a slice costs each side 19 Mbit and both together one CPU second, so these keep about one core busy."""
 
 
 class Rehearsal(Processes):
@@ -82,6 +96,7 @@ class Rehearsal(Processes):
         super().__init__(folder)
         self.homes = homes
         self.members = [name for name in homes if name != ORGANIZER]
+        self.daemon: list[str | Path] = [PEER]
         self.launched_s: dict[str, float] = {}
         self.command_s: dict[str, float] = {}
         self._hosts = hosts
@@ -108,7 +123,9 @@ class Rehearsal(Processes):
         is_invited = name in self._links and name not in self.launched_s
         self.launched_s.setdefault(name, time.time())
         self.step_s = self.homes[name].step_s
+        self.command = self.daemon
         self.start(name, "join", *([self._links[name]] if is_invited else words), "--home", self.folder / name)
+        self.command = [PEER]
 
     def open_run(self, has_auxiliary: bool) -> None:
         """Start the public node and the organizer's peer, and invite the members."""
@@ -148,9 +165,23 @@ class Rehearsal(Processes):
             if what:
                 log(f"{time.time() - began_s:4.0f} s: {what}")
             act()
-        deadline_s = began_s + seconds + END_TIMEOUT_S
+        self.wait_for_exits(began_s + seconds + END_TIMEOUT_S)
+
+    def wait_for_exits(self, deadline_s: float) -> None:
+        """Wait until the daemons of all homes have exited, or until a Unix time."""
         while any(self.processes[name].poll() is None for name in self.homes) and time.time() < deadline_s:
             time.sleep(1)
+
+    def find_failures(self) -> list[str]:
+        """Return a line for each home whose daemon has not exited with success."""
+        statuses = {name: self.processes[name].poll() for name in self.homes}
+        running = [f"{name} has not ended in time" for name, status in statuses.items() if status is None]
+        return running + [f"{name} has exited with the status {status}" for name, status in statuses.items() if status]
+
+    def list_alarms(self) -> list[str]:
+        """Return a line for each alarm that a peer has raised."""
+        alarms = [(name, each) for name in (*self.homes, PUBLIC) for each in self.events(name, "alarm") if each["on"]]
+        return [f"{each['time'][11:19]} {name}: {each['detail']}" for name, each in alarms]
 
     def _finish_in(self, rounds: int) -> None:
         self.peer(ORGANIZER, "run", "amend", "--finish-in", str(rounds))
@@ -168,25 +199,29 @@ def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--peers", type=int, default=30, help="number of homes (default: %(default)s)")
-    parser.add_argument("--minutes", type=float, default=15, help="length of the run (default: %(default)s)")
+    parser.add_argument("--minutes", type=float, help="length of the run (default: 15, or 8 at full size)")
+    parser.add_argument(
+        "--full-size",
+        nargs="?",
+        const="gpt-125m",
+        metavar="PRESET",
+        help="use four homes and the tensors of a preset (default: gpt-125m)",
+    )
     parser.add_argument("--auxiliary", action="store_true", help="make the public node an auxiliary peer")
-    run_benchmark(parser, measure)
+    run_benchmark(
+        parser, lambda options, folder: (measure_full_size if options.full_size else measure)(options, folder)
+    )
 
 
-def measure(options: Namespace, folder: Path) -> Report:
-    """Play the run, train the fastest machine alone for as long, and compare their results."""
+@contextmanager
+def connect_homes(folder: Path, homes: dict[str, Household], run: Manifest) -> Iterator[Rehearsal]:
+    """Write the manifest, and put each home behind its router. All processes are killed on exit."""
     if missing := missing_requirement():
         raise BenchmarkError(missing)
     # A daemon without a GPU lowers the priority of its training, which would then get no time on this machine.
-    os.environ.update(PYTHONPATH=str(ROOT / "tests" / "support" / "same_priority"), OMP_NUM_THREADS="1")
-    seconds = 60 * options.minutes
-    table = toml.parse(toml.read(RECIPE))
-    config = table.pop("config")
-    # The organizer plans a run of twice the length, and ends it early.
-    run = Manifest.of(table | {"rounds": round(2 * seconds / table["round_seconds"])}, config=config)
+    os.environ.update(PYTHONPATH=f"{ROOT / 'tests' / 'support' / 'same_priority'}:{ROOT}", OMP_NUM_THREADS="1")
     folder.mkdir(parents=True, exist_ok=True)
-    (folder / "run.toml").write_text(replace(run, model="qwen3").to_toml())
-    homes = draw_homes(options.peers)
+    (folder / "run.toml").write_text(run.to_toml())
     lines = Lines((Line(latency_ms=5), *(each.line for each in homes.values())), first_address="203.0.113.1")
     with ExitStack() as stack:
         wan = stack.enter_context(Wan(lines))
@@ -195,11 +230,24 @@ def measure(options: Namespace, folder: Path) -> Report:
             router, host = (stack.enter_context(closing(each)) for each in (Node(wan.namespace(number)), Node()))
             put_behind(router, host, home.nat)
             hosts[name] = host.path
-        rehearsal = stack.enter_context(closing(Rehearsal(folder, homes, hosts, wan.address(0))))
+        hosts["alone"] = hosts[ORGANIZER]
+        yield stack.enter_context(closing(Rehearsal(folder, homes, hosts, wan.address(0))))
+
+
+def measure(options: Namespace, folder: Path) -> Report:
+    """Play the run, train the fastest machine alone for as long, and compare their results."""
+    seconds = 60 * (options.minutes or 15)
+    table = toml.parse(toml.read(RECIPE))
+    config = table.pop("config")
+    # The organizer plans a run of twice the length, and ends it early.
+    run = Manifest.of(table | {"rounds": round(2 * seconds / table["round_seconds"])}, config=config)
+    homes = draw_homes(options.peers)
+    with connect_homes(folder, homes, replace(run, model="qwen3")) as rehearsal:
         rehearsal.open_run(options.auxiliary)
         rehearsal.play(seconds, table["round_seconds"])
-        statuses = {name: rehearsal.processes[name].poll() for name in homes}
-        events = {name: list(event_log.read(folder / name / "events.jsonl")) for name in (*homes, PUBLIC)}
+        failures = rehearsal.find_failures()
+        alarms = rehearsal.list_alarms()
+        events = {name: list(event_log.read(folder / name / "events.jsonl")) for name in homes}
         trained_s = max(unix_s(of_kind(events[name], "round")[-1]) for name in homes)
         trained_s -= unix_s(of_kind(events[ORGANIZER], "start")[0])
         log("the fastest machine trains alone")
@@ -208,19 +256,18 @@ def measure(options: Namespace, folder: Path) -> Report:
         alone |= {"rounds": rounds, "inner_steps": round(table["round_seconds"] / min(STEPS_S))}
         alone["schedule"] = table["schedule"] | {"decay_rounds": 0.7 * rounds}
         (folder / "alone.toml").write_text(replace(Manifest.of(alone, config=config), model="qwen3").to_toml())
-        hosts["alone"], rehearsal.step_s = hosts[ORGANIZER], 0.0
+        rehearsal.step_s = 0.0
         rehearsal.peer("alone", "join", "--run", str(folder / "alone.toml"))
-    losses, distance = compare_models(run, [folder / name for name in (*homes, "alone")])
-    alarms = [(name, each) for name, log_ in events.items() for each in of_kind(log_, "alarm") if each["on"]]
+    losses = measure_losses(run, [folder / name for name in (*homes, "alone")])
+    distance = measure_distance(run, [folder / name for name in homes])
     rows = {
         "duration of training": f"{trained_s:.0f} s",
         "validation loss of the worst peer": f"{max(losses[:-1]):.3f}",
         "validation loss of the fastest machine alone": f"{losses[-1]:.3f}",
         "largest distance from the mean model": f"{distance:.1%} of the distance trained",
-        **summarize(rehearsal, {name: events[name] for name in homes}),
+        **summarize(rehearsal, events),
         "alarms": str(len(alarms)),
     }
-    failures = [f"{name} has exited with the status {status}" for name, status in statuses.items() if status != 0]
     failures += [] if distance < MAX_DISTANCE else ["the peers have not ended on one model"]
     failures += [] if max(losses[:-1]) < losses[-1] else ["the fastest machine alone is better"]
     failures += ["there were alarms"] if alarms else []
@@ -230,7 +277,7 @@ def measure(options: Namespace, folder: Path) -> Report:
         f"{options.peers} homes behind routers and {node}; {parameters:,} parameters",
         {"measurement": ("what", ""), "result": ("result", "")},
         [{"what": what, "result": result} for what, result in rows.items()],
-        [f"{each['time'][11:19]} {name}: {each['detail']}" for name, each in alarms],
+        alarms,
         failures,
     )
 
@@ -251,18 +298,15 @@ def of_kind(events: list[EventRecord], kind: str) -> list[EventRecord]:
     return [each for each in events if each["event"] == kind]
 
 
-def compare_models(run: Manifest, homes: list[Path]) -> tuple[list[float], float]:
-    """Return the loss of each home's last checkpoint, and the relative spread of all but the last one."""
+def measure_losses(run: Manifest, homes: list[Path]) -> list[float]:
+    """Return the loss of each home's last checkpoint."""
     model = causal_lm.build_model(run.config, run.seed)
     initial = {name: each.detach().clone() for name, each in causal_lm.trained_parameters(model).items()}
     heldout = load_corpus(None, run.load_tokenizer(), None).heldout
     batches = list(heldout_batches(heldout, run.data.sequence_length, 64, 512))
     comparison = HeldOutComparison(model, batches, torch.device("cpu"))
     saved = [checkpoint.load(home, Manifest.load(home / "run.toml").run_id) for home in homes]
-    weights = [each.state.weights if each else initial for each in saved]
-    moved = torch.stack([torch.cat([(each[name] - initial[name]).flatten() for name in initial]) for each in weights])
-    mean = moved[:-1].mean(0)
-    return list(map(comparison.add, weights)), float((moved[:-1] - mean).norm(dim=1).max() / mean.norm())
+    return [comparison.add(each.state.weights if each else initial) for each in saved]
 
 
 def summarize(rehearsal: Rehearsal, events: dict[str, list[EventRecord]]) -> dict[str, str]:
@@ -286,6 +330,94 @@ def summarize(rehearsal: Rehearsal, events: dict[str, list[EventRecord]]) -> dic
         "share of the allowed upload used": f"{sent_bits / allowed_bits:.0%}",
         "the organizer's commands": ", ".join(f"{name[4:]} {seconds:.1f} s" for name, seconds in commands.items()),
     }
+
+
+def measure_full_size(options: Namespace, folder: Path) -> Report:
+    """Play a run without faults, in which the members join at once and download the organizer's model."""
+    seconds = 60 * (options.minutes or 8)
+    run = Manifest.preset(options.full_size)
+    rounds = max(4, round(seconds / (run.round_seconds or seconds)))
+    run = replace(
+        run,
+        rounds=rounds,
+        round_seconds=seconds / rounds,
+        inner_steps=None,
+        data=replace(run.data, corpus=("moby-dick",)),
+        outer=replace(run.outer, orthogonalize=False),  # too slow without a GPU
+        schedule=replace(run.schedule, warmup_rounds=0.1, decay_rounds=0.7 * rounds),
+    )
+    with connect_homes(folder, FULL_SIZE_HOMES, run) as rehearsal:
+        rehearsal.daemon = [sys.executable, "-P", STAND_IN]
+        rehearsal.open_run(options.auxiliary)
+        rehearsal.until(lambda: rehearsal.events(ORGANIZER, "start"))
+        psutil.cpu_percent()
+        for name in rehearsal.members:
+            rehearsal.join(name)
+        log(f"the members are joining; their logs are in {folder}")
+        rehearsal.wait_for_exits(time.time() + seconds + FULL_SIZE_END_TIMEOUT_S)
+        cpu_percent = psutil.cpu_percent()
+        failures = rehearsal.find_failures()
+    rows = [summarize_home(rehearsal, name) for name in rehearsal.homes]
+    notes = [f"CPU load of this machine: {cpu_percent:.0f}%"]
+    if not failures:
+        distance = measure_distance(run, [folder / name for name in rehearsal.homes])
+        failures += [] if distance < MAX_DISTANCE else ["the peers have not ended on one model"]
+        ends, exits = ([row[key] for row in rows if key in row] for key in ("last_round_s", "exit_s"))
+        notes += [
+            f"largest distance from the mean model: {distance:.2%} of the distance trained",
+            f"the last rounds ended within {max(ends) - min(ends):.0f} s",
+            f"the peers exited within {max(exits) - min(exits):.0f} s",
+            f"final averaging, from the last round of all to the last exit: {max(exits) - max(ends):.0f} s",
+        ]
+    skips = [each for name in rehearsal.homes for each in rehearsal.events(name, "skip")]
+    reasons = Counter(each["detail"] for each in skips if each["outcome"] == "failed")
+    notes += [f"{count} failed: {detail}" for detail, count in reasons.most_common()]
+    columns = {
+        "home": ("home", ""),
+        "NAT": ("nat", ""),
+        "uplink Mbit/s": ("up_mbit", "g"),
+        "allowance": ("allowance_mbit", ".1f"),
+        "used": ("used", ".0%"),
+        "exchanges": ("exchanges", ""),
+        "failed": ("failed", ""),
+        "first step s": ("first_step_s", ".0f"),
+        "last round s": ("last_round_s", ".0f"),
+        "exit s": ("exit_s", ".0f"),
+    }
+    title = f"{len(rows)} homes behind routers; {rehearsal.events(ORGANIZER, 'start')[0]['parameters']:,} parameters"
+    return Report(title, columns, rows, notes + (rehearsal.list_alarms() or ["no alarms"]), failures)
+
+
+def summarize_home(rehearsal: Rehearsal, name: str) -> dict[str, Any]:
+    """Return a home's row. Times count from the organizer's first step, and rates from the home's first exchange."""
+    home = rehearsal.homes[name]
+    exchanges = rehearsal.events(name, "exchange")
+    row: dict[str, Any] = {"home": name, "nat": home.nat, "up_mbit": home.up_mbit, "exchanges": len(exchanges)}
+    row["failed"] = sum(each["outcome"] == "failed" for each in rehearsal.events(name, "skip"))
+    began_s = unix_s(rehearsal.events(ORGANIZER, "start")[0])
+    for key, kind, index in (("first_step_s", "start", 0), ("last_round_s", "round", -1), ("exit_s", "stop", -1)):
+        if found := rehearsal.events(name, kind):
+            row[key] = unix_s(found[index]) - began_s
+    if len(exchanges) > 1:
+        sent_mbit = 8e-6 * sum(each["bytes_sent"] for each in exchanges[1:])
+        allowed_mbit = 1e-6 * sum(a["allowance_bits_per_s"] * (unix_s(b) - unix_s(a)) for a, b in pairwise(exchanges))
+        row["allowance_mbit"] = allowed_mbit / (unix_s(exchanges[-1]) - unix_s(exchanges[0]))
+        row["used"] = sent_mbit / allowed_mbit
+    return row
+
+
+def measure_distance(run: Manifest, homes: list[Path]) -> float:
+    """Return the largest distance of a last checkpoint from their mean, relative to the distance trained."""
+    initial = causal_lm.trained_parameters(causal_lm.build_model(run.config, run.seed))
+
+    def read_movement(home: Path) -> torch.Tensor:
+        saved = checkpoint.load(home, Manifest.load(home / "run.toml").run_id)
+        weights = saved.state.weights if saved else initial
+        return torch.cat([(weights[name] - each).detach().flatten() for name, each in initial.items()])
+
+    moved = list(map(read_movement, homes))
+    mean = sum(moved[1:], moved[0]) / len(moved)
+    return max(float(torch.dist(each, mean) / mean.norm()) for each in moved)
 
 
 if __name__ == "__main__":
