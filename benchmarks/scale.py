@@ -29,7 +29,7 @@ from matplotlib.figure import Figure
 
 from benchmarks.harness import BenchmarkError, Report, log, run_benchmark
 from peer.averaging.neighbors import Neighbors
-from peer.averaging.partners import PeerScores, choose_partner
+from peer.averaging.partners import PartnerTable, choose_partner
 from peer.errors import Refusal
 from peer.membership.sampling import PeerSample
 from peer.net.dht_keys import MAX_PER_KEY, SwarmSize, key_of
@@ -185,9 +185,9 @@ class Peer:
     speed: float
     joined_s: float
     sample: PeerSample
+    table: PartnerTable
     neighbors: Neighbors
     swarm: SwarmSize = field(default_factory=SwarmSize)
-    scores: PeerScores = field(default_factory=PeerScores)
     partners: list[str] = field(default_factory=list)  # of the open exchanges
     alive: bool = True
 
@@ -238,7 +238,10 @@ class Swarm:
         """Add a peer with a copy of another peer's weights."""
         name = f"{self._random.getrandbits(160):040x}"
         speed = self._random.lognormvariate(0, SPEED_SPREAD)
-        peer = Peer(name, place, speed, self._now_s, PeerSample(name, self._random), Neighbors(self._random))
+        table = PartnerTable()
+        peer = Peer(
+            name, place, speed, self._now_s, PeerSample(name, self._random), table, Neighbors(table, self._random)
+        )
         self._peers[name] = peer
         self._weights[place] = self._weights[self._random.randrange(self._size)]
         self._refresh(peer)
@@ -283,18 +286,17 @@ class Swarm:
         self._offers += self._measuring
         for _ in range(TRIES):
             live = peer.sample.live(self._now_s)
-            neighbors = peer.neighbors.select(live, True, lambda name: not peer.scores.backoff(name).failures)
-            peer.scores.record_neighbors(neighbors)
+            neighbors = peer.neighbors.select(live, True, lambda name: not peer.table.backoff(name).failures)
             # A daemon's concurrent exchanges with one partner cover different slices, but this model has only one.
             free = [each for each in neighbors if each.peer_id not in peer.partners]
-            chosen = choose_partner(free, peer.name, 0, 0, peer.scores, self._now_s, self._random)
+            chosen = choose_partner(free, peer.name, 0, 0, peer.table, self._now_s, self._random)
             if isinstance(chosen, Refusal):
                 return
             partner = self._peers.get(chosen.peer_id)
             if partner is None:
-                peer.scores.record_failure(chosen.peer_id, self._now_s, chosen.expires_s)
+                peer.table.record_failure(chosen.peer_id, self._now_s, chosen.expires_s)
             elif len(partner.partners) >= MAX_ACTIVE:
-                peer.scores.record_busy(chosen.peer_id, self._now_s)
+                peer.table.record_busy(chosen.peer_id, self._now_s)
             else:
                 self._found += self._measuring
                 self._begin_exchange(peer, partner)
@@ -312,8 +314,8 @@ class Swarm:
         """Average two peers' weights, unless one has died."""
         for side, other in ((peer, partner), (partner, peer)):
             side.partners.remove(other.name)
-            side.scores.record_exchange(other.name)
-            side.neighbors.record_exchange(other.name, side is peer)
+            side.table.record_exchange(other.name)
+        partner.neighbors.accept(peer.name)
         if peer.alive and partner.alive:
             own, others = self._weights[peer.place], self._weights[partner.place]
             if self._measuring:

@@ -36,6 +36,7 @@ PURE_MODULES = [
     "peer.averaging.partners",
     "peer.averaging.protocol",
     "peer.averaging.reports",
+    "peer.averaging.score",
     "peer.averaging.slices",
     "peer.averaging.trust",
     "peer.lm.data.batch_size",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Collection, Sequence
 from functools import partial
 from statistics import median_low
@@ -63,6 +63,7 @@ class Admission:
 
     def record_offer(self, partner: str, offer: Offer) -> None:
         """Record that an offer has arrived, whether or not it is valid."""
+        self._stats.table.touch(partner)
         self._stats.trust.record_offer(partner)
         self._initiators.append(partner)
 
@@ -116,7 +117,7 @@ class Admission:
         ratio = self._replica.cap_weight(offer.summary.work_weight) / self._replica.work_weight
         weight = min(1.0, self._stats.relative_weight(partner, ratio))
         turns = min(MAX_TURNS, len(self._members.live) // 2, self._stats.counts.exchanges)
-        return round(weight * self._stats.scores.exchanges_since(partner)) < turns
+        return round(weight * self._stats.table.exchanges_since(partner)) < turns
 
 
 class AuxiliaryAdmission(Admission):
@@ -130,7 +131,6 @@ class AuxiliaryAdmission(Admission):
         super().__init__(members, replica, stats, exchanges, pacer)
         self._reports = FIFOCache[str, tuple[int, Report]](MAX_REPORTS)  # with the revision of this peer's state
         self._suspects: set[str] = set()
-        self._served = Counter[str]()  # slices per partner in the current period
         self._period_end_s = runtime.monotonic()
 
     def record_offer(self, partner: str, offer: Offer) -> None:
@@ -174,7 +174,7 @@ class AuxiliaryAdmission(Admission):
         shareable = exchanges.shareable_slices(pull)
         slices = [index for index in offer.slices if index in shareable]
         if slices := slices[: min(count, exchanges.slice_quota(partner, exchanges.accepted))]:
-            self._served[partner] += len(slices)
+            self._stats.table.touch(partner).served_slices += len(slices)
         return slices or (BUSY if shareable.intersection(offer.slices) else CROWDED)
 
     def choose_one_bit(self, offer: Offer) -> bool:
@@ -201,8 +201,11 @@ class AuxiliaryAdmission(Admission):
 
     def _is_greedy(self, partner: str) -> bool:
         """Return whether a partner has had far more than its share, which would give it too much influence."""
-        served = self._served
+        table = self._stats.table
         if (now_s := runtime.monotonic()) >= self._period_end_s:
             self._period_end_s = now_s + SHARE_PERIOD_S
-            served.clear()
-        return len(served) > 2 and served[partner] > MAX_SERVED_RATIO * median_low(served.values()) + self._pacer.slices
+            for row in table.values():
+                row.served_slices = 0
+        served = [row.served_slices for row in table.values() if row.served_slices]
+        excess = table.get(partner).served_slices - self._pacer.slices
+        return len(served) > 2 and excess > MAX_SERVED_RATIO * median_low(served)

@@ -42,9 +42,10 @@ from peer.averaging.observer import OBSERVE_S, SwarmObserver
 from peer.averaging.open_exchanges import BUSY, OpenExchanges
 from peer.averaging.outcomes import ANSWER_S, PASSING, Counts, ExchangeStats, outcome_message, query_outcome
 from peer.averaging.pacing import BandwidthBudget, Pacer
-from peer.averaging.partners import PeerScores
+from peer.averaging.partners import PartnerTable
 from peer.averaging.protocol import ExchangeProtocol
-from peer.averaging.trust import Effect, PartnerTrust
+from peer.averaging.score import Effect
+from peer.averaging.trust import PartnerTrust
 from peer.errors import ProtocolError, Refusal, RelayBusy, Unreachable
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream
@@ -196,6 +197,7 @@ class Averager:
     def _advance(self) -> None:
         """Refill the token bucket, and take note of what has happened since the last call."""
         self._deltas.update_trust()
+        self.table.advance(runtime.uptime())
         self._open.evict_stalled()
         self.pacer.advance(runtime.monotonic(), self.interval_s)
 
@@ -395,7 +397,7 @@ class Averager:
             return Refusal("finished", "the run has finished, so this peer no longer accepts exchanges")
         if partner == self._members.peer_id:
             return Refusal("self", "the offer uses this peer's own id; give each daemon a separate home folder")
-        if self.scores.is_banned(partner, runtime.monotonic()):
+        if self.table.is_banned(partner, runtime.monotonic()):
             return Refusal("banned", "temporarily banned after too many refused deltas; try another peer")
         if offer.exchange_id in self._outcomes or any(each.exchange_id == offer.exchange_id for each in self._open):
             return Refusal("replayed", "this exchange id has already been used; generate a new one")
@@ -490,13 +492,14 @@ class Averager:
 
         exchange.divergence = estimate_divergence(exchange.delta.distance, exchange.sweeps, exchange.model_norm)
         asyncio.wrap_future(self._deltas.add(exchange)).add_done_callback(record_result)
-        self.matchmaker.neighbors.record_exchange(exchange.partner, exchange.role == "initiator")
         is_trusted = self.trust.is_trusted(exchange.partner)
         self._observer.sweeps.record(len(exchange.slices) if is_trusted else 0, runtime.monotonic())
         event = exchange.event(self._replica.status.round, self.pacer.bandwidth.bits_per_s, self.pacer.allowance)
         self._stats.done(event)
+        if exchange.role == "responder":
+            self.matchmaker.neighbors.accept(exchange.partner)
         if exchange.retry_after_s:
-            self.scores.record_busy(exchange.partner, runtime.monotonic(), exchange.retry_after_s)
+            self.table.record_busy(exchange.partner, runtime.monotonic(), exchange.retry_after_s)
 
     def _record_failure(self, exchange: Exchange, refusal: Refusal) -> None:
         if exchange.declined is not None or refusal.reason in PASSING:
@@ -504,7 +507,7 @@ class Averager:
         else:
             self._stats.failed(exchange, refusal)
         if exchange.is_wasted_by_partner:
-            self.scores.record_exchange(exchange.partner)  # It has had its turn.
+            self.table.record_exchange(exchange.partner)  # It has had its turn.
             wasted = Effect(0.0, exchange.sweeps, exchange.pull, self._replica.status.step)
             self.trust.record_effect(exchange.partner, wasted)
 
@@ -546,9 +549,9 @@ class Averager:
         return self._stats.trust
 
     @property
-    def scores(self) -> PeerScores:
-        """The partners' failures and bans."""
-        return self._stats.scores
+    def table(self) -> PartnerTable:
+        """What this peer knows about its partners."""
+        return self._stats.table
 
     @property
     def partners(self) -> tuple[str, ...]:

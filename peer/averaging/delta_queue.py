@@ -18,7 +18,8 @@ from peer.averaging.clipping import DeltaClipper
 from peer.averaging.delta import DeltaSample
 from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
-from peer.averaging.trust import AUXILIARY_BENEFIT, Effect
+from peer.averaging.score import Effect
+from peer.averaging.trust import AUXILIARY_BENEFIT
 from peer.replica.replica import Replica
 from peer.replica.state import SuppressOutOfMemory, is_out_of_memory
 from peer.system import runtime

@@ -51,11 +51,11 @@ class Matchmaker:
         exchanges: OpenExchanges,
         generator: random.Random,
     ) -> None:
-        self.neighbors = Neighbors(random.Random(runtime.rng().randbytes(16)))
+        self.neighbors = Neighbors(stats.table, random.Random(runtime.rng().randbytes(16)))
         self._members = members
         self._replica = replica
         self._stats = stats
-        self._scores = stats.scores
+        self._table = stats.table
         self._exchanges = exchanges
         self._random = generator
         self._uploads: deque[tuple[bool, float]] = deque(maxlen=RECENT_EXCHANGES)  # whether to an auxiliary peer; bytes
@@ -69,7 +69,6 @@ class Matchmaker:
         round_s = self._replica.status.round_s
         max_lag = self._replica.limits.max_lag + (int(self._members.record_age_s / round_s) if round_s else 0)
         neighbors = self._select_neighbors(own, max_lag)
-        self._scores.record_neighbors(neighbors)
         if not (auxiliaries := self._members.auxiliaries):
             return self._choose_among(neighbors, own, max_lag)
         is_trusted = any(self._stats.trust.is_trusted(each.peer_id) for each in auxiliaries)
@@ -77,7 +76,7 @@ class Matchmaker:
         is_due = sum((is_auxiliary - share) * size_bytes for is_auxiliary, size_bytes in self._uploads) <= 0
         if is_due or not neighbors:
             partner = self._choose_among(auxiliaries, own, max_lag)
-            is_working = any(not self._scores.backoff(each.peer_id).failures for each in auxiliaries)
+            is_working = any(not self._table.backoff(each.peer_id).failures for each in auxiliaries)
             if isinstance(partner, Member) or not neighbors or (is_working and not pacer.has_surplus):
                 return partner
         partner = self._choose_among(neighbors, own, max_lag)
@@ -92,9 +91,9 @@ class Matchmaker:
     def retry_partners(self) -> None:
         """End the backoff after failures, whose causes may be gone. Bans and requested delays remain."""
         for member in self._members.live:
-            backoff = self._scores.backoff(member.peer_id)
+            backoff = self._table.backoff(member.peer_id)
             if backoff.failures and not backoff.offenses:
-                self._scores.reset_failures(member.peer_id)
+                self._table.reset_failures(member.peer_id)
 
     def _choose_among(self, members: Sequence[Member], own: StateSummary, max_lag: int) -> Member | Refusal:
         checked = [(each, check_partner(own, each.summary)) for each in members if self._can_offer_to(each)]
@@ -106,7 +105,7 @@ class Matchmaker:
             self._members.peer_id,
             own.round,
             max_lag,
-            self._scores,
+            self._table,
             runtime.monotonic(),
             self._random,
             partial(self._preference, own),
@@ -132,7 +131,7 @@ class Matchmaker:
             record = live.get(peer_id)
             if record and (abs(record.round - own.round) > max_lag or check_partner(own, record.summary)):
                 return False
-            has_failed = self._scores.backoff(peer_id).failures or self._members.check_access(peer_id)
+            has_failed = self._table.backoff(peer_id).failures or self._members.check_access(peer_id)
             return self._stats.trust.is_trusted(peer_id) and not has_failed
 
         return [

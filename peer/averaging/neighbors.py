@@ -7,8 +7,9 @@ rest are peers that have chosen it. A neighbor is replaced once it has left, fai
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
+from peer.averaging.partners import PartnerTable
 from peer.net.dht_keys import Random
 from peer.net.records.member import Member
 
@@ -23,30 +24,28 @@ MAX_SILENT_EXCHANGES = 8 * DEGREE
 
 
 class Neighbors:
-    """The neighbors of one peer.
+    """Marks the neighbors of one peer in its table of partners.
 
     Args:
         generator: Chooses new neighbors. Other peers must not be able to predict its output.
     """
 
-    def __init__(self, generator: Random) -> None:
+    def __init__(self, table: PartnerTable, generator: Random) -> None:
+        self._table = table
         self._random = generator
-        self._chosen: dict[str, Member] = {}
-        self._accepted: dict[str, int] = {}  # the value of `_exchanges` at each one's latest offer
-        self._exchanges = 0
 
     def __contains__(self, peer_id: str) -> bool:
-        return peer_id in self._chosen or peer_id in self._accepted
+        return self._table.get(peer_id).is_neighbor
 
     def __len__(self) -> int:
-        return len(self._chosen) + len(self._accepted)
+        return sum(row.is_neighbor for row in self._table.values())
 
-    def record_exchange(self, partner: str, is_initiator: bool) -> None:
-        """Record a completed exchange. If there is room, a peer that has offered one becomes a neighbor."""
-        self._exchanges += 1
-        has_room = partner in self._accepted or len(self._accepted) < MAX_ACCEPTED
-        if not is_initiator and has_room and partner not in self._chosen:
-            self._accepted[partner] = self._exchanges
+    def accept(self, initiator: str) -> None:
+        """Make the initiator of a completed exchange a neighbor, if there is room."""
+        row = self._table.touch(initiator)
+        others = sum(each.accepted_at is not None for each in self._table.values() if each is not row)
+        if others < MAX_ACCEPTED and row.chosen_record is None:
+            row.accepted_at = self._table.exchanges
 
     def select(self, live: Sequence[Member], is_sample: bool, is_good: Callable[[str], bool]) -> list[Member]:
         """Replace the neighbors that are gone or not good, and return the latest records of those that can be dialed.
@@ -58,16 +57,33 @@ class Neighbors:
             is_good: Function that returns whether a peer is worth keeping. Others are used only if peers are scarce.
         """
         records = {each.peer_id: each for each in live}
+        table = self._table
+        accepted = {name: row.accepted_at for name, row in table.items() if row.accepted_at is not None}
+        chosen = [records.get(name, row.chosen_record) for name, row in table.items() if row.chosen_record]
 
         def stays(peer_id: str) -> bool:
             return (is_sample or peer_id in records) and is_good(peer_id)
 
-        oldest = self._exchanges - MAX_SILENT_EXCHANGES
-        self._accepted = {name: last for name, last in self._accepted.items() if last > oldest and stays(name)}
-        kept = [records.get(name, known) for name, known in self._chosen.items() if stays(name)]
-        self._chosen = {each.peer_id: each for each in kept[: DEGREE - len(self._accepted)]}
-        if missing := DEGREE - len(self):
-            strangers = [each for each in self._random.sample(live, len(live)) if each.peer_id not in self]
+        oldest = table.exchanges - MAX_SILENT_EXCHANGES
+        accepted = {name: last for name, last in accepted.items() if last > oldest and stays(name)}
+        kept = {
+            each.peer_id: each for each in [each for each in chosen if stays(each.peer_id)][: DEGREE - len(accepted)]
+        }
+        if missing := DEGREE - len(kept) - len(accepted):
+            taken = {*kept, *accepted}
+            strangers = [each for each in self._random.sample(live, len(live)) if each.peer_id not in taken]
             strangers.sort(key=lambda each: not is_good(each.peer_id))
-            self._chosen |= {each.peer_id: each for each in strangers[:missing]}
-        return [*self._chosen.values(), *(records[name] for name in self._accepted if name in records)]
+            kept |= {each.peer_id: each for each in strangers[:missing]}
+        self._store(kept, accepted)
+        return [*kept.values(), *(records[name] for name in accepted if name in records)]
+
+    def _store(self, chosen: Mapping[str, Member], accepted: Mapping[str, int]) -> None:
+        """Mark exactly these peers as neighbors. A new one begins to wait for its first turn."""
+        for row in self._table.values():
+            row.chosen_record = row.accepted_at = None
+        for name in (*chosen, *accepted):
+            row = self._table.touch(name)
+            row.chosen_record = chosen.get(name)
+            row.accepted_at = accepted.get(name)
+            if row.waiting_since is None:
+                row.waiting_since = self._table.exchanges

@@ -12,7 +12,7 @@ import tenacity
 from peer import events
 from peer.averaging.divergence import ALARM_ON, DivergenceMonitor
 from peer.averaging.exchange import Exchange
-from peer.averaging.partners import MAX_PREFERENCE, OFFENSES_UNTIL_BAN, PeerScores
+from peer.averaging.partners import MAX_PREFERENCE, OFFENSES_UNTIL_BAN, PartnerTable
 from peer.averaging.trust import PartnerTrust
 from peer.errors import Refusal, Unreachable
 from peer.events import Alarm, Skip
@@ -50,7 +50,7 @@ class Counts:
 
 
 class ExchangeStats:
-    """Counts and logs exchanges and maintains a score for each partner.
+    """Counts and logs exchanges, and enters their outcomes in the table of partners.
 
     Args:
         events: The event log, or None to disable logging (used by simulated peers).
@@ -59,8 +59,9 @@ class ExchangeStats:
 
     def __init__(self, events: EventLog | None, now: Callable[[], float] = runtime.monotonic) -> None:
         self.counts = Counts()
-        self.scores = PeerScores()
-        self.trust = PartnerTrust()
+        self.table = PartnerTable()
+        self.table.advance(runtime.uptime())
+        self.trust = PartnerTrust(self.table)
         self._log = events.write if events else lambda _: None
         self.now = now
         self.divergence = DivergenceMonitor()
@@ -82,8 +83,8 @@ class ExchangeStats:
         """Record a completed exchange."""
         self._count(exchange.bytes_sent, exchange.bytes_received)
         self.counts.exchanges += 1
-        self.scores.record_exchange(exchange.partner)
-        self.scores.reset_failures(exchange.partner)
+        self.table.record_exchange(exchange.partner)
+        self.table.reset_failures(exchange.partner)
         self._no_partner = ""
         self._log(exchange)
         self._refusals.clear()
@@ -133,7 +134,7 @@ class ExchangeStats:
         reasons = dict.fromkeys(outliers, "it claims to be far faster than the others, so only part of its work counts")
         reasons |= dict.fromkeys(live & self.trust.distrusted, "its deltas raise the training loss and are discarded")
         for partner in live:
-            if self.scores.backoff(partner).offenses >= OFFENSES_UNTIL_BAN:
+            if self.table.backoff(partner).offenses >= OFFENSES_UNTIL_BAN:
                 reasons[partner] = "it keeps sending invalid data and is banned"
         if (stranger := self.trust.changing_identity) is not None:
             reasons[stranger] = "it is one of many harmful new identities, which only an invitation-only run keeps out"
@@ -148,11 +149,11 @@ class ExchangeStats:
     def _score(self, partner: str, refusal: Refusal, retry_after_s: float = 0.0, record_expires_s: float = 0.0) -> None:
         self._refusals.append(refusal)
         if refusal.reason in PASSING:
-            self.scores.record_busy(partner, self.now(), retry_after_s)
+            self.table.record_busy(partner, self.now(), retry_after_s)
         elif refusal.reason in OFFENSES:
-            self.scores.record_offense(partner, self.now())
+            self.table.record_offense(partner, self.now())
         else:
-            self.scores.record_failure(partner, self.now(), record_expires_s)
+            self.table.record_failure(partner, self.now(), record_expires_s)
 
 
 def _describe_distrust(reasons: Mapping[str, str], advice: str) -> str:

@@ -1,4 +1,4 @@
-"""Selection of exchange partners, and backoff from peers that have failed.
+"""The table of what a peer knows about its partners, and the selection of the next one.
 
 All decisions are local and depend only on the records, counters and time that are passed in.
 
@@ -10,19 +10,21 @@ candidate with the highest score is selected, with ties broken at random.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, ItemsView, Sequence, ValuesView
 from dataclasses import dataclass, replace
 from typing import Protocol
 
-from cachetools import FIFOCache
-
+from peer.averaging.score import PartnerScore
 from peer.errors import Refusal
 from peer.net.records.member import Member
 
 BUSY_REST_S = 0.5
 FIRST_REST_S = 2.0
 LONGEST_REST_S = 300.0
-MAX_SCORES = 1024
+
+MAX_PARTNERS = 1024
+FORGET_S = 3600.0
+"""Time without any contact after which a partner is forgotten. It is far shorter than a night."""
 
 OFFENSES_UNTIL_BAN = 3
 """Number of consecutive offenses after which a peer is banned."""
@@ -63,36 +65,102 @@ class Backoff:
     offenses: int = 0
 
 
-class PeerScores:
-    """Tracks the backoff state of each peer and the order of recent exchanges.
+@dataclass
+class Partner:
+    """Everything that a peer knows about one partner. The defaults describe a stranger.
 
-    At most `capacity` peers are tracked. When the backoff table is full, the entry that expires first is evicted. When
-    the exchange history is full, the oldest entry is evicted.
+    Attributes:
+        contact_s: Time at which the row was last touched.
+        backoff: Its recent failures and offenses.
+        score: The measured effect of its deltas, or None if none has been measured.
+        last_exchange: The 1-based index of the last exchange with it, or 0 if there was none.
+        waiting_since: Number of exchanges that this peer had completed when the partner first became a neighbor.
+        chosen_record: Its latest record, while it is a neighbor that this peer has chosen.
+        accepted_at: Number of exchanges at its latest offer, while it is a neighbor that has chosen this peer.
+        served_slices: Number of slices that this peer, as an auxiliary peer, has granted it in the current period.
     """
 
-    def __init__(self, capacity: int = MAX_SCORES) -> None:
+    contact_s: float = 0.0
+    backoff: Backoff = Backoff()
+    score: PartnerScore | None = None
+    last_exchange: int = 0
+    waiting_since: int | None = None
+    chosen_record: Member | None = None
+    accepted_at: int | None = None
+    served_slices: int = 0
+
+    @property
+    def is_neighbor(self) -> bool:
+        """Whether this peer offers it exchanges."""
+        return self.chosen_record is not None or self.accepted_at is not None
+
+    @property
+    def is_established(self) -> bool:
+        """Whether the row holds more than any new identity can cause with one offer."""
+        return self.is_neighbor or self.score is not None or self.backoff.offenses >= OFFENSES_UNTIL_BAN
+
+
+class PartnerTable:
+    """One row for each partner with which this peer has been in contact during the last `FORGET_S` seconds.
+
+    A row is forgotten as a whole, whichever of the two peers was away, so a partner that returns starts like a
+    stranger. A full table forgets its oldest row early. Established rows go last, so that a flood of offers from new
+    identities clears nobody's score.
+
+    Attributes:
+        exchanges: Number of turns that partners have had.
+    """
+
+    def __init__(self, capacity: int = MAX_PARTNERS) -> None:
+        self.exchanges = 0
         self._capacity = capacity
-        self._backoffs: dict[str, Backoff] = {}
-        self._exchanges = 0
+        self._rows: dict[str, Partner] = {}
+        self._now_s = 0.0
         self._last_new_partner = 0
-        self._last_exchanges = FIFOCache[str, int](capacity)
-        self._neighbors_since = FIFOCache[str, int](capacity)
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def items(self) -> ItemsView[str, Partner]:
+        """Return the peer ids and their rows."""
+        return self._rows.items()
+
+    def values(self) -> ValuesView[Partner]:
+        """Return the rows."""
+        return self._rows.values()
+
+    def get(self, peer_id: str) -> Partner:
+        """Return a partner's row for reading, or that of a stranger."""
+        return self._rows.get(peer_id) or Partner()
+
+    def touch(self, peer_id: str) -> Partner:
+        """Record a contact with a partner, and return its row for writing."""
+        rows = self._rows
+        if peer_id not in rows:
+            if len(rows) >= self._capacity:
+                del rows[min(rows, key=lambda name: (rows[name].is_established, rows[name].contact_s))]
+            rows[peer_id] = Partner()
+        rows[peer_id].contact_s = self._now_s
+        return rows[peer_id]
+
+    def advance(self, uptime_s: float) -> None:
+        """Set the time, on a clock that includes suspends, and forget the partners that are out of contact."""
+        self._now_s = uptime_s
+        self._rows = {name: row for name, row in self.items() if uptime_s - row.contact_s < FORGET_S}
+
+    # ------------------------------------------------------------------ turns
 
     def record_exchange(self, peer_id: str) -> None:
         """Record that a peer has had its turn, whether or not the exchange has produced a delta."""
-        self._exchanges += 1
-        if peer_id not in self._last_exchanges:
-            self._last_new_partner = self._exchanges
-        self._last_exchanges[peer_id] = self._exchanges
-
-    def record_neighbors(self, neighbors: Sequence[Member]) -> None:
-        """Let each new neighbor begin to wait for its first turn."""
-        for each in neighbors:
-            self._neighbors_since.setdefault(each.peer_id, self._exchanges)
+        self.exchanges += 1
+        row = self.touch(peer_id)
+        if not row.last_exchange:
+            self._last_new_partner = self.exchanges
+        row.last_exchange = self.exchanges
 
     def last_exchange(self, peer_id: str) -> int:
         """Return the 1-based index of the last exchange with a peer, or 0 if there was none."""
-        return self._last_exchanges.get(peer_id, 0)
+        return self.get(peer_id).last_exchange
 
     def exchanges_since(self, peer_id: str) -> int:
         """Return the number of exchanges completed since the last exchange with the given peer.
@@ -100,18 +168,21 @@ class PeerScores:
         Without any exchange, a neighbor has waited since it became one, and all other peers take turns as if they were
         one peer. New identities therefore bring no additional turns.
         """
-        first = self._neighbors_since.get(peer_id, self._last_new_partner)
-        return self._exchanges - (self.last_exchange(peer_id) or first)
+        row = self.get(peer_id)
+        first = self._last_new_partner if row.waiting_since is None else row.waiting_since
+        return self.exchanges - (row.last_exchange or first)
+
+    # ------------------------------------------------------------------ backoff
 
     def reset_failures(self, peer_id: str) -> None:
         """Reset the failure and offense counts of a peer after a completed exchange."""
-        self._backoffs.pop(peer_id, None)
+        self.touch(peer_id).backoff = Backoff()
 
     def record_busy(self, peer_id: str, now_s: float, rest_s: float = 0.0) -> None:
         """Back off from a busy peer for 0.5 s or the requested time, without counting a failure."""
         known, rest_s = self.backoff(peer_id), min(max(rest_s, BUSY_REST_S), LONGEST_REST_S)
         until_s = max(known.until_s, now_s + rest_s)
-        self._set(peer_id, Backoff(known.failures, until_s, offenses=known.offenses))
+        self.touch(peer_id).backoff = Backoff(known.failures, until_s, offenses=known.offenses)
 
     def record_failure(self, peer_id: str, now_s: float, record_s: float = 0.0) -> None:
         """Back off exponentially, from 2 s to 5 min, after a failed connection or a permanent refusal.
@@ -122,7 +193,7 @@ class PeerScores:
         failures = known.failures + 1
         rest_s = min(FIRST_REST_S * 2.0 ** min(failures - 1, 30), LONGEST_REST_S)
         until_s = max(known.until_s, now_s + rest_s)
-        self._set(peer_id, Backoff(failures, until_s, record_s, known.offenses))
+        self.touch(peer_id).backoff = Backoff(failures, until_s, record_s, known.offenses)
 
     def record_offense(self, peer_id: str, now_s: float) -> None:
         """Record that a peer sent invalid data. This offense also counts as a failure.
@@ -136,7 +207,7 @@ class PeerScores:
         if offenses >= OFFENSES_UNTIL_BAN:
             ban_s = min(FIRST_BAN_S * 2.0 ** min(offenses - OFFENSES_UNTIL_BAN, 30), LONGEST_BAN_S)
             until_s = max(until_s, now_s + ban_s)
-        self._set(peer_id, replace(known, until_s=until_s, offenses=offenses))
+        self.touch(peer_id).backoff = replace(known, until_s=until_s, offenses=offenses)
 
     def is_banned(self, peer_id: str, now_s: float) -> bool:
         """Return whether the given peer is banned, in which case its offers are refused."""
@@ -150,15 +221,7 @@ class PeerScores:
 
     def backoff(self, peer_id: str) -> Backoff:
         """Return a peer's backoff state, or the default state for an unknown peer."""
-        return self._backoffs.get(peer_id, Backoff())
-
-    def __len__(self) -> int:
-        return len(self._backoffs)
-
-    def _set(self, peer_id: str, backoff: Backoff) -> None:
-        self._backoffs[peer_id] = backoff
-        if len(self._backoffs) > self._capacity:
-            del self._backoffs[min(self._backoffs, key=lambda known: self._backoffs[known].until_s)]
+        return self.get(peer_id).backoff
 
 
 def choose_partner(
@@ -166,7 +229,7 @@ def choose_partner(
     own_id: str,
     round: int,
     max_lag: int,
-    scores: PeerScores,
+    table: PartnerTable,
     now_s: float,
     random: Random,
     relative_weight: Callable[[Member], float] = lambda member: 1.0,
@@ -174,7 +237,7 @@ def choose_partner(
     """Return the next partner, or a refusal with the reason "alone", "address", "lag" or "backoff".
 
     Args:
-        now_s: Current time, measured with the same clock as the times in `scores`.
+        now_s: Current time, measured with the same clock as the times in `table`.
         relative_weight: Function that returns the ratio of a member's work weight to that of this peer.
     """
     others = [member for member in members if member.peer_id != own_id]
@@ -187,16 +250,16 @@ def choose_partner(
     near = [member for member in reachable if abs(member.round - round) <= max_lag]
     if not near:
         return _too_far(reachable, round, max_lag)
-    ready = [member for member in near if not scores.is_resting(member, now_s)]
+    ready = [member for member in near if not table.is_resting(member, now_s)]
     if not ready:
-        wait_s = max(0.0, min(scores.backoff(member.peer_id).until_s for member in near) - now_s)
+        wait_s = max(0.0, min(table.backoff(member.peer_id).until_s for member in near) - now_s)
         detail = f"all {len(near)} eligible peers are busy or have failed; retrying in {wait_s:.1f} s"
         return Refusal("backoff", detail)
 
     def priority(member: Member) -> float:
         preference = min(max(relative_weight(member), MIN_PREFERENCE), MAX_PREFERENCE)
         # Round to a power of two, so that a slightly faster partner is not selected by all peers at once.
-        return math.ldexp(1 + scores.exchanges_since(member.peer_id), math.floor(math.log2(preference) + 0.5))
+        return math.ldexp(1 + table.exchanges_since(member.peer_id), math.floor(math.log2(preference) + 0.5))
 
     highest = max(map(priority, ready))
     due = [member for member in ready if priority(member) == highest]

@@ -22,16 +22,11 @@ Amounts of exchanged weights are measured in *sweeps*, where one sweep is the wh
 
 from __future__ import annotations
 
-import math
 from collections import deque
-from dataclasses import dataclass
 from statistics import median_high
-from typing import NamedTuple
 
-from cachetools import FIFOCache
-
-MEMORY_SWEEPS = 4.0
-"""Number of sweeps with a partner after which the weight of a measurement has decayed to 1/e."""
+from peer.averaging.partners import PartnerTable
+from peer.averaging.score import MAX_SUSPICION, MIN_SUSPICIOUS_STEPS, SUSPICIOUS_SCORE, Effect, PartnerScore
 
 MARGIN = 1 / 3
 """Fraction by which a partner's benefit may be below the median without lowering its score."""
@@ -43,25 +38,8 @@ The benefit is measured per unit of pull. That of an honest auxiliary peer is ab
 a one-bit reply captures less of the difference, and the last part of a long pull gains less than the first.
 """
 
-TOLERANCE = 1e-4
-"""Increase in the loss per sweep that does not count as harm.
-
-The score does not depend on the scale of the loss. Once a model has converged, the partner that happens to be a
-millionth worse would otherwise look like an attacker.
-"""
-
 ZERO_TRUST_SCORE, FULL_TRUST_SCORE = -2.0, -1.0
 """Between these scores, the trust in a partner grows linearly from 0 to 1."""
-
-SUSPICIOUS_SCORE = -1.0
-MAX_SUSPICION = 16.0
-MIN_SUSPICIOUS_STEPS = 64
-"""A partner's suspicion is the amount by which its score is below `SUSPICIOUS_SCORE`, summed over sweeps (a CUSUM).
-
-A partner whose deltas raise the loss is reported once the sum reaches `MAX_SUSPICION` and has been positive for this
-many steps. The deltas of an honest partner also raise the loss while it is a few steps behind, which can last for many
-sweeps on a fast connection.
-"""
 
 LASTING_SHARE = 1 / 8
 """Fraction of this peer's steps for which a score must have been low to carry over into the final averaging."""
@@ -72,111 +50,28 @@ CLEARED_SCORE = 2.0
 MIN_TRUST = 0.5
 """Trust below which a partner has no effect on this peer's other exchanges."""
 
-NEWCOMER_SWEEPS = 1.0
-"""Amount of measured deltas after which an identity no longer counts as new."""
-
 MAX_STRANGERS = 32
 """Number of new identities that make offers without any of them staying, at which they are reported if harmful."""
 
 RECENT_DELTAS = 32
 """Number of recent deltas whose senders determine the threshold."""
 
-MAX_RECORDS = 256
-"""Maximum number of partners that are tracked."""
-
-
-class Effect(NamedTuple):
-    """The measured effect of one delta.
-
-    Attributes:
-        benefit: Decrease in the loss per sweep and per unit of `pull`.
-        sweeps: Fraction of the model that the delta covers.
-        pull: Fraction of the delta that this peer would apply if it fully trusted the partner.
-        step: Number of inner steps that this peer had taken at the time of the measurement.
-        is_partial: Whether only the gradient after the delta was available. An honest partner then has a benefit of
-            about 0, because the peer has moved to the minimum along the delta.
-    """
-
-    benefit: float
-    sweeps: float
-    pull: float
-    step: int
-    is_partial: bool = False
-
-
-@dataclass
-class PartnerScore:
-    """Exponentially decaying sums over the deltas of one partner.
-
-    Attributes:
-        excess: Sum of x, the weighted benefit above the threshold.
-        excess_squares: Sum of x².
-        benefit: Sum of the weighted benefits.
-        weight: Sum of the weights, each of which is the product of a delta's size in sweeps and its pull.
-        suspicion: See `MAX_SUSPICION`.
-        suspected_since_step: The last inner step at which the suspicion was 0.
-        is_reported: Whether the partner has been found harmful, and has not regained trust since.
-        measured_sweeps: Amount of deltas that have been measured. It does not decay.
-    """
-
-    excess: float = 0.0
-    excess_squares: float = 0.0
-    benefit: float = 0.0
-    weight: float = 0.0
-    suspicion: float = 0.0
-    suspected_since_step: int = 0
-    is_reported: bool = False
-    measured_sweeps: float = 0.0
-
-    @property
-    def score(self) -> float:
-        """The z-statistic, which is about normal with unit variance if the benefit equals the threshold."""
-        return self.excess / math.sqrt(self.excess_squares) if self.excess_squares else 0.0
-
-    @property
-    def mean_benefit(self) -> float:
-        """The weighted mean of the benefits."""
-        return self.benefit / self.weight if self.weight else 0.0
-
-    @property
-    def is_harmful(self) -> bool:
-        """Whether the deltas have raised the loss on average."""
-        return self.mean_benefit < -TOLERANCE
-
-    @property
-    def is_new(self) -> bool:
-        """Whether too few deltas have been measured to tell this partner from other new identities."""
-        return self.measured_sweeps < NEWCOMER_SWEEPS
-
-    def add(self, effect: Effect, threshold: float) -> None:
-        """Add a measurement, weighted by how far the delta moves the model."""
-        decay = math.exp(-effect.sweeps / MEMORY_SWEEPS)
-        weight = effect.sweeps * effect.pull
-        expected = min(0.0, threshold) if effect.is_partial else threshold
-        excess = weight * (effect.benefit + TOLERANCE - expected)
-        self.excess = decay * self.excess + excess
-        self.excess_squares = decay**2 * self.excess_squares + excess**2
-        self.benefit = decay * self.benefit + weight * effect.benefit
-        self.weight = decay * self.weight + weight
-        self.measured_sweeps += effect.sweeps
-        if not self.suspicion:
-            self.suspected_since_step = effect.step
-        self.suspicion = min(MAX_SUSPICION, max(0.0, self.suspicion + (SUSPICIOUS_SCORE - self.score) * effect.sweeps))
+NEWCOMERS = "newcomers"
+"""Key of the row that holds the score which all new identities share. It is forgotten like any other row."""
 
 
 class PartnerTrust:
-    """The records of the `MAX_RECORDS` most recent partners."""
+    """Keeps the scores in a table of partners up to date, and derives the trust from them."""
 
-    def __init__(self) -> None:
-        self._records = FIFOCache[str, PartnerScore](MAX_RECORDS)
-        self._newcomers = PartnerScore()
+    def __init__(self, table: PartnerTable) -> None:
+        self._table = table
         self._strangers: list[str] = []  # the first ones since a newcomer has stayed
         self._recent: deque[str] = deque(maxlen=RECENT_DELTAS)
         self._threshold = 0.0
 
     def trust(self, partner: str) -> float:
         """Return the factor, from 0 to 1, by which a partner's next delta is multiplied."""
-        record = self._records.get(partner) or self._new_record()
+        record = self._table.get(partner).score or self._new_record()
         share = (record.score - ZERO_TRUST_SCORE) / (FULL_TRUST_SCORE - ZERO_TRUST_SCORE)
         return 0.0 if record.is_reported else min(1.0, max(0.0, share))
 
@@ -193,7 +88,7 @@ class PartnerTrust:
     def accused(self) -> list[str]:
         """The partners that are not trusted because their deltas have raised the loss, starting with the worst."""
         harmful = [name for name, record in self._records.items() if record.is_harmful and not self.is_trusted(name)]
-        return sorted(harmful, key=lambda name: self._records[name].score)
+        return sorted(harmful, key=lambda name: self._score_of(name).score)
 
     @property
     def changing_identity(self) -> str | None:
@@ -203,18 +98,19 @@ class PartnerTrust:
 
     def record_offer(self, partner: str) -> None:
         """Record that a peer has offered an exchange."""
-        is_new = self._records.get(partner, PartnerScore()).is_new
+        is_new = self._score_of(partner).is_new
         if is_new and partner not in self._strangers and len(self._strangers) < MAX_STRANGERS:
             self._strangers.append(partner)
 
     def record_effect(self, partner: str, effect: Effect) -> None:
         """Record the measured effect of a partner's delta."""
-        record = self._records.pop(partner) if partner in self._records else self._new_record()
-        self._records[partner] = record
+        row = self._table.touch(partner)
+        record = row.score = row.score or self._new_record()
         was_new = record.is_new
         record.add(effect, self._threshold)
         if was_new:
-            self._newcomers.add(effect, self._threshold)
+            shared = self._table.touch(NEWCOMERS).score = self._newcomers
+            shared.add(effect, self._threshold)
             if not record.is_new:
                 self._strangers.clear()
         self._recent.append(partner)
@@ -239,10 +135,21 @@ class PartnerTrust:
             return record.is_reported or suspicious_steps >= max(MIN_SUSPICIOUS_STEPS, LASTING_SHARE * step)
 
         if not is_lasting(self._newcomers):
-            self._newcomers = PartnerScore()
-        for partner, record in list(self._records.items()):
+            self._table.touch(NEWCOMERS).score = None
+        for partner, record in self._records.items():
             if not is_lasting(record):
-                self._records[partner] = self._new_record() if record.is_new else PartnerScore()
+                self._table.touch(partner).score = self._new_record() if record.is_new else PartnerScore()
+
+    @property
+    def _records(self) -> dict[str, PartnerScore]:
+        return {name: row.score for name, row in self._table.items() if row.score and name != NEWCOMERS}
+
+    @property
+    def _newcomers(self) -> PartnerScore:
+        return self._score_of(NEWCOMERS)
+
+    def _score_of(self, partner: str) -> PartnerScore:
+        return self._table.get(partner).score or PartnerScore()
 
     def _update_threshold(self) -> None:
         """Derive the threshold from the median of the recent partners.
@@ -251,7 +158,7 @@ class PartnerTrust:
         The peer itself votes for a benefit of 0, and all newcomers share one vote, so neither one partner nor a series
         of new identities can lower the threshold.
         """
-        records = [self._records.get(partner, PartnerScore()) for partner in set(self._recent)]
+        records = [self._score_of(partner) for partner in set(self._recent)]
         voters = [record for record in records if not record.is_new]
         if len(voters) < len(records):
             voters.append(self._newcomers)

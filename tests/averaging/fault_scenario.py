@@ -144,7 +144,7 @@ class Scenario:
         """Have the given peers offer exchanges until each has completed one with Cat."""
         for name in names:
             self._run(name, self.peers[name].averager.run())
-        while not all(self.peers[name].averager._stats.scores.last_exchange("cat") for name in names):
+        while not all(self.peers[name].averager._stats.table.last_exchange("cat") for name in names):
             await asyncio.sleep(STEP_S)
 
     async def end(self) -> None:

@@ -17,7 +17,7 @@ import torch
 from peer.averaging.delta import Delta
 from peer.averaging.pacing import BandwidthBudget
 from peer.averaging.protocol import MAX_FRAME_BYTES
-from peer.averaging.trust import Effect
+from peer.averaging.score import Effect
 from peer.errors import Unreachable
 from peer.lm.training.evaluation import WeightSpread
 from peer.net.base import cancel_tasks
@@ -25,6 +25,7 @@ from peer.net.memory_network import MemoryHub
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Ack, Frame, Inquiry, Message, Offer, Outcome
 from peer.replica.step_queue import StepQueue
+from peer.system import runtime
 from tests.averaging.exchange_peer import DEADLINE_S, RUN, SLICED, ExchangePeer, disable_clipping, training, until
 from tests.averaging.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, stuck
 from tests.averaging.shaped_network import ShapedNetwork, Uplink
@@ -451,4 +452,16 @@ async def test_running_out_of_memory_costs_an_honest_partner_neither_trust_nor_i
         for _attempt in range(12):
             await ann.offer_to("ben")
         assert [each["reason"] for each in ann.events("skip")] == ["busy"] * 12
-        assert (ann.averager.trust.trust("ben"), ann.averager.scores.last_exchange("ben")) == (1.0, 0)
+        assert (ann.averager.trust.trust("ben"), ann.averager.table.last_exchange("ben")) == (1.0, 0)
+
+
+async def test_a_ban_is_forgotten_while_the_peer_is_paused_for_a_night(tmp_path: Path) -> None:
+    async with pair(tmp_path, offering="") as (ann, ben):
+        for _ in range(20):
+            ann.averager.table.record_offense("ben", runtime.monotonic())
+        await ben.offer_to("ann")
+        assert [each["reason"] for each in ben.events("skip")] == ["banned"]
+    await asyncio.sleep(8 * 3600)
+    async with training(ann, ben):
+        await ben.offer_to("ann")
+        assert ben.events("exchange")

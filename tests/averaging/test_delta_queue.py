@@ -13,7 +13,7 @@ import torch
 
 from peer.averaging import delta as delta_module
 from peer.averaging.delta import Delta, SlicedModel
-from peer.averaging.trust import Effect
+from peer.averaging.score import Effect
 from peer.net.memory_network import MemoryHub
 from peer.net.wire.peer_pb2 import Message
 from peer.run.definition import ExchangeConfig

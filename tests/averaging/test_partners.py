@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.averaging.partners import BUSY_REST_S, LONGEST_REST_S, Backoff, PeerScores, choose_partner
+from peer.averaging.partners import BUSY_REST_S, LONGEST_REST_S, Backoff, PartnerTable, choose_partner
 from peer.errors import Refusal
 from peer.net.records.member import Member
 
@@ -20,50 +20,41 @@ BEN = replace(ANNA, peer_id="ben", round=7)
 
 
 def chosen(
-    members: list[Member], scores: PeerScores | None = None, now_s: float = NOW_S, seed: int = 0
+    members: list[Member], table: PartnerTable | None = None, now_s: float = NOW_S, seed: int = 0
 ) -> Member | Refusal:
-    return choose_partner(members, "me", 5, 3, PeerScores() if scores is None else scores, now_s, Random(seed))
+    return choose_partner(members, "me", 5, 3, PartnerTable() if table is None else table, now_s, Random(seed))
 
 
 def test_failure_backoff_doubles_from_2_seconds_to_5_minutes_without_a_ban() -> None:
-    scores, rests = PeerScores(), []
+    table, rests = PartnerTable(), []
     for _ in range(3000):
-        scores.record_failure("anna", NOW_S)
-        rests.append(scores.backoff("anna").until_s - NOW_S)
+        table.record_failure("anna", NOW_S)
+        rests.append(table.backoff("anna").until_s - NOW_S)
     assert rests[:10] == [2, 4, 8, 16, 32, 64, 128, 256, 300, 300]
     assert rests[-1] == LONGEST_REST_S
-    assert not scores.is_banned("anna", NOW_S)
-    assert scores.backoff("ben") == Backoff()
+    assert not table.is_banned("anna", NOW_S)
+    assert table.backoff("ben") == Backoff()
 
 
 def test_busy_backoff_is_short_and_does_not_shorten_a_longer_one() -> None:
-    scores = PeerScores()
+    table = PartnerTable()
     for _ in range(5):
-        scores.record_busy("anna", NOW_S)
-    assert scores.backoff("anna") == Backoff(0, NOW_S + BUSY_REST_S)
-    scores.record_failure("anna", NOW_S)
-    scores.record_busy("anna", NOW_S + 1)
-    assert scores.backoff("anna") == Backoff(1, NOW_S + 2)
+        table.record_busy("anna", NOW_S)
+    assert table.backoff("anna") == Backoff(0, NOW_S + BUSY_REST_S)
+    table.record_failure("anna", NOW_S)
+    table.record_busy("anna", NOW_S + 1)
+    assert table.backoff("anna") == Backoff(1, NOW_S + 2)
 
 
 def test_accepted_delta_resets_the_backoff() -> None:
-    scores = PeerScores()
-    scores.record_failure("anna", NOW_S)
-    scores.record_failure("anna", NOW_S)
-    scores.reset_failures("anna")
-    assert scores.backoff("anna") == Backoff()
-    scores.reset_failures("unknown")
-    scores.record_failure("anna", NOW_S)
-    assert scores.backoff("anna").until_s == NOW_S + 2
-
-
-def test_earliest_expiring_backoff_is_evicted_at_capacity() -> None:
-    scores = PeerScores(capacity=3)
-    for peer_id, now_s in (("anna", 30.0), ("ben", 10.0), ("carl", 20.0), ("dora", 40.0)):
-        scores.record_failure(peer_id, now_s)
-    assert len(scores) == 3
-    assert scores.backoff("ben") == Backoff()
-    assert scores.backoff("carl").failures == 1
+    table = PartnerTable()
+    table.record_failure("anna", NOW_S)
+    table.record_failure("anna", NOW_S)
+    table.reset_failures("anna")
+    assert table.backoff("anna") == Backoff()
+    table.reset_failures("unknown")
+    table.record_failure("anna", NOW_S)
+    assert table.backoff("anna").until_s == NOW_S + 2
 
 
 @pytest.mark.parametrize(
@@ -94,27 +85,27 @@ def test_without_an_eligible_peer_the_reason_is_given(members: list[Member], rea
 
 
 def test_next_offer_time_is_returned_when_all_peers_are_in_backoff() -> None:
-    scores = PeerScores()
-    scores.record_failure("anna", NOW_S)
-    scores.record_failure("anna", NOW_S)
-    scores.record_failure("ben", NOW_S)
-    refusal = chosen([ANNA, BEN, replace(ANNA, peer_id="far", round=99)], scores, NOW_S + 0.5)
+    table = PartnerTable()
+    table.record_failure("anna", NOW_S)
+    table.record_failure("anna", NOW_S)
+    table.record_failure("ben", NOW_S)
+    refusal = chosen([ANNA, BEN, replace(ANNA, peer_id="far", round=99)], table, NOW_S + 0.5)
     assert isinstance(refusal, Refusal)
     assert refusal.reason == "backoff"
     assert "all 2 eligible peers" in refusal.detail
     assert "in 1.5 s" in refusal.detail
-    assert chosen([ANNA, BEN], scores, NOW_S + 2) == BEN
+    assert chosen([ANNA, BEN], table, NOW_S + 2) == BEN
 
 
 def test_an_unreachable_peer_gets_no_offer_before_a_newer_record() -> None:
-    scores = PeerScores()
-    scores.record_failure("anna", NOW_S, ANNA.expires_s)
-    silent = chosen([ANNA], scores, NOW_S + 1000)
+    table = PartnerTable()
+    table.record_failure("anna", NOW_S, ANNA.expires_s)
+    silent = chosen([ANNA], table, NOW_S + 1000)
     assert isinstance(silent, Refusal)
     assert silent.reason == "backoff"
     renewed = replace(ANNA, expires_s=ANNA.expires_s + 5)
-    assert isinstance(chosen([renewed], scores, NOW_S + 1), Refusal)
-    assert chosen([renewed], scores, NOW_S + 2) == renewed
+    assert isinstance(chosen([renewed], table, NOW_S + 1), Refusal)
+    assert chosen([renewed], table, NOW_S + 2) == renewed
 
 
 @given(
@@ -138,11 +129,11 @@ def test_an_unreachable_peer_gets_no_offer_before_a_newer_record() -> None:
 def test_an_eligible_peer_is_chosen_if_there_is_any(
     members: list[Member], failures: list[str], busy: list[str], later_s: float, seed: int
 ) -> None:
-    scores, now_s = PeerScores(), NOW_S + later_s
+    table, now_s = PartnerTable(), NOW_S + later_s
     for peer_id in failures:
-        scores.record_failure(peer_id, NOW_S)
+        table.record_failure(peer_id, NOW_S)
     for peer_id in busy:
-        scores.record_busy(peer_id, NOW_S)
+        table.record_busy(peer_id, NOW_S)
     eligible = []
     for member in members:
         rest_s = 2.0 ** failures.count(member.peer_id) if member.peer_id in failures else 0.0
@@ -151,7 +142,7 @@ def test_an_eligible_peer_is_chosen_if_there_is_any(
         near = 2 <= member.round <= 8
         if member.peer_id != "me" and member.addresses and near and not resting:
             eligible.append(member)
-    found = chosen(members, scores, now_s, seed)
+    found = chosen(members, table, now_s, seed)
     if eligible:
         assert found in eligible
     else:
@@ -161,10 +152,10 @@ def test_an_eligible_peer_is_chosen_if_there_is_any(
 
 def test_the_choice_is_uniform_among_peers_without_an_exchange() -> None:
     members = [replace(ANNA, peer_id=f"peer{k}", round=4 + k % 3) for k in range(10)]
-    random, scores, draws = Random(12), PeerScores(), 10_000
+    random, table, draws = Random(12), PartnerTable(), 10_000
     counts: Counter[str] = Counter()
     for _ in range(draws):
-        member = choose_partner(members, "me", 5, 3, scores, NOW_S, random)
+        member = choose_partner(members, "me", 5, 3, table, NOW_S, random)
         assert isinstance(member, Member)
         counts[member.peer_id] += 1
     expected = draws / len(members)
@@ -177,53 +168,54 @@ def test_the_highest_random_number_chooses_the_last_eligible_peer() -> None:
         def random(self) -> float:
             return 1 - 2**-53
 
-    assert choose_partner([ANNA, BEN], "me", 5, 3, PeerScores(), NOW_S, Highest()) == BEN
+    assert choose_partner([ANNA, BEN], "me", 5, 3, PartnerTable(), NOW_S, Highest()) == BEN
 
 
 def test_least_recently_used_partner_is_chosen_first() -> None:
-    members, scores = [replace(ANNA, peer_id=name) for name in ("ann", "ben", "cat")], PeerScores()
+    members, table = [replace(ANNA, peer_id=name) for name in ("ann", "ben", "cat")], PartnerTable()
     for known in members:
-        scores.record_exchange(known.peer_id)
+        table.record_exchange(known.peer_id)
     order = []
     for seed in range(9):
-        member = chosen(members, scores, seed=seed)
+        member = chosen(members, table, seed=seed)
         assert isinstance(member, Member)
-        scores.record_exchange(member.peer_id)
+        table.record_exchange(member.peer_id)
         order.append(member.peer_id)
     assert sorted(order[:3]) == ["ann", "ben", "cat"]
     assert order == order[:3] * 3
-    scores.record_failure(order[0], NOW_S)  # a peer in backoff is skipped
-    assert chosen(members, scores) == members[["ann", "ben", "cat"].index(order[1])]
+    table.record_failure(order[0], NOW_S)  # a peer in backoff is skipped
+    assert chosen(members, table) == members[["ann", "ben", "cat"].index(order[1])]
 
 
 def test_a_peer_that_keeps_changing_its_identity_gets_no_more_turns_than_any_other() -> None:
-    honest, scores = [replace(ANNA, peer_id=name) for name in ("ann", "ben", "cat")], PeerScores()
+    honest, table = [replace(ANNA, peer_id=name) for name in ("ann", "ben", "cat")], PartnerTable()
     counts = Counter[str]()
     for turn in range(400):
-        member = chosen([*honest, replace(ANNA, peer_id=f"eve{turn}")], scores, seed=turn)
+        member = chosen([*honest, replace(ANNA, peer_id=f"eve{turn}")], table, seed=turn)
         assert isinstance(member, Member)
-        scores.record_exchange(member.peer_id)
+        table.record_exchange(member.peer_id)
         counts[member.peer_id[:3]] += 1
     assert dict(counts) == pytest.approx(dict.fromkeys(("ann", "ben", "cat", "eve"), 100), abs=10)
 
 
-def test_oldest_exchange_is_evicted_at_capacity() -> None:
-    scores = PeerScores(capacity=3)
-    for name in ("ann", "ben", "ann", "cat", "dan"):
-        scores.record_exchange(name)
-    assert [scores.last_exchange(name) for name in ("ann", "ben", "cat", "dan", "eve")] == [3, 0, 4, 5, 0]
+def test_oldest_row_is_evicted_at_capacity() -> None:
+    table = PartnerTable(capacity=3)
+    for now_s, name in enumerate(("ann", "ben", "ann", "cat", "dan")):
+        table.advance(now_s)
+        table.record_exchange(name)
+    assert [table.last_exchange(name) for name in ("ann", "ben", "cat", "dan", "eve")] == [3, 0, 4, 5, 0]
 
 
 def test_repeated_offenses_cause_increasing_bans() -> None:
-    scores, rests = PeerScores(), list[float]()
+    table, rests = PartnerTable(), list[float]()
     for _ in range(15):
-        assert scores.is_banned("eve", NOW_S) is (len(rests) >= 3)
-        scores.record_offense("eve", NOW_S)
-        rests.append(scores.backoff("eve").until_s - NOW_S)
+        assert table.is_banned("eve", NOW_S) is (len(rests) >= 3)
+        table.record_offense("eve", NOW_S)
+        rests.append(table.backoff("eve").until_s - NOW_S)
     assert rests == [2, 4, *(30 * 2**times for times in range(12)), 86_400]
-    assert not scores.is_banned("eve", NOW_S + 86_400)
-    scores.record_busy("eve", NOW_S)
-    scores.record_failure("eve", NOW_S)
-    assert scores.backoff("eve").until_s == NOW_S + 86_400
-    scores.reset_failures("eve")
-    assert not scores.is_banned("eve", NOW_S)
+    assert not table.is_banned("eve", NOW_S + 86_400)
+    table.record_busy("eve", NOW_S)
+    table.record_failure("eve", NOW_S)
+    assert table.backoff("eve").until_s == NOW_S + 86_400
+    table.reset_failures("eve")
+    assert not table.is_banned("eve", NOW_S)

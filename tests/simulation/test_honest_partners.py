@@ -43,7 +43,7 @@ def test_an_unusual_honest_peer_is_neither_banned_nor_left_out(case: str, make_s
     for number in range(ROUNDS):
         swarm.simulate_round(number)
         for peer in swarm.peers:
-            assert not any(peer.averager.scores.is_banned(partner, world.now_s) for partner in ids)
+            assert not any(peer.averager.table.is_banned(partner, world.now_s) for partner in ids)
             reported |= peer.averager.trust.distrusted
     assert sum(each["event"] == "exchange" and each["round"] >= ROUNDS // 2 for each in events) >= 3
     assert any(unusual.averager.trust.is_trusted(other.network.peer_id) for other in others)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from peer.averaging.codec import CODECS
 from peer.averaging.exchange import Exchange
-from peer.averaging.partners import MAX_PREFERENCE, PeerScores, choose_partner
+from peer.averaging.partners import MAX_PREFERENCE, PartnerTable, choose_partner
 from peer.events import EventRecord
 from peer.net.memory_network import Connection
 from peer.net.records.member import Member
@@ -94,7 +94,7 @@ def test_every_exchange_preserves_the_weighted_mean_while_peers_change_speed(
 def test_partners_are_chosen_by_weight_but_none_is_starved_or_flooded() -> None:
     claims = {"liar": 1e9, "equal": 1.0, "also equal": 1.1, "slow": 1 / 8, "idle": 0.0}
     members = [Member("run", name, ("address",), 0, 0, math.inf) for name in claims]
-    scores, random, counts = PeerScores(), Random(0), Counter[str]()
+    scores, random, counts = PartnerTable(), Random(0), Counter[str]()
     for _ in range(1000):
         partner = choose_partner(members, "me", 0, 1, scores, 0.0, random, lambda member: claims[member.peer_id])
         assert isinstance(partner, Member)
