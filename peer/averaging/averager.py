@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+from collections import deque
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -82,6 +83,9 @@ CPU_SHARE = 0.1
 IDLE_TIMEOUT_S = 5.0
 """The receive timeout is this time + `ROUND_TRIPS` × RTT + 2 × the compute time announced by the slower peer."""
 
+TIMED_EXCHANGES = 8
+"""Number of recent exchanges from which a peer estimates the compute time that it announces."""
+
 AUXILIARY_WEIGHT_SLACK = 2.0
 """Factor by which an auxiliary peer may outweigh a member's estimate, since they read records at different times."""
 
@@ -142,6 +146,7 @@ class Averager:
         self._leaving = False
         self._has_left = False
         self._cpu_s = 0.0  # CPU time of the last exchange
+        self._slice_s = deque([0.0], maxlen=TIMED_EXCHANGES)  # wall time per slice of each exchange's slowest leg
         self._rtt_s = 0.0  # round-trip time of the last offer
         self._reported_bytes = 0
 
@@ -304,7 +309,7 @@ class Averager:
             protocol=PROTOCOL,
             run_id=self._run.run_id,
             exchange_id=exchange.exchange_id,
-            compute_ms=self._compute_ms,
+            compute_ms=self._compute_ms(count),
             slices=exchange.slices,
             max_slices=count,
             allowance_bits_per_s=self.pacer.allowance,
@@ -378,7 +383,7 @@ class Averager:
         exchange.partner_compute_ms = offer.compute_ms
         answer = Answer(
             round=own.round,
-            compute_ms=self._compute_ms,
+            compute_ms=self._compute_ms(len(slices)),
             work_weight=own.work_weight,
             slices=slices,
             swapped=should_swap(offer, self.pacer.allowance),
@@ -438,7 +443,7 @@ class Averager:
         refusal = LEAVING if self._leaving or self._open.is_suspended else self._members.check_access(exchange.partner)
         if refusal is not None:
             exchange.abandon(refusal)
-        compute_s = max(exchange.partner_compute_ms, self._compute_ms) / 1000
+        compute_s = max(exchange.partner_compute_ms, self._compute_ms(len(exchange.slices))) / 1000
         timeout_s = IDLE_TIMEOUT_S + ROUND_TRIPS * self._rtt_s + 2 * compute_s
         exchange.driver = ExchangeDriver(protocol, stream, self.view, timeout_s, self.pacer.allowance)
         await exchange.driver.run()
@@ -472,6 +477,7 @@ class Averager:
         if exchange.driver is not None:
             # A failed exchange also counts, since the partner may have timed out because this peer computes slowly.
             self._cpu_s = max(exchange.driver.cpu_s, 0.0 if exchange.applied else self._cpu_s)
+            self._slice_s.append(exchange.driver.compute_s / len(exchange.slices))
         if exchange.role == "responder":
             self._outcomes[exchange.exchange_id] = exchange.applied
         if not exchange.applied:
@@ -526,10 +532,9 @@ class Averager:
         cpu_s = self._cpu_s if self._replica.device.type == "cpu" and not status.is_done else 0.0
         return 2 * max(exchange_s, cpu_s / CPU_SHARE, MIN_EXCHANGE_S)
 
-    @property
-    def _compute_ms(self) -> int:
+    def _compute_ms(self, slices: int) -> int:
         """Maximum time, in milliseconds, that this peer may spend computing without sending a message."""
-        return min(MAX_COMPUTE_MS, int(2000 * max(self._replica.status.step_s, self._cpu_s)) + 1000)
+        return min(MAX_COMPUTE_MS, int(2000 * max(self._replica.status.step_s, slices * max(self._slice_s))) + 1000)
 
     def _reserve(self, exchange: Exchange, size_bytes: float) -> None:
         """Change the number of tokens that an exchange has taken from the bucket."""

@@ -33,8 +33,12 @@ The threshold is `MIN_PROGRESS` times the size of the exchange, capped at `MIN_P
 threshold prevents a partner from occupying an exchange slot by sending data very slowly.
 """
 
-FRAME_S = 0.05
-"""Target transmission time of one frame, in seconds."""
+FRAME_S = 0.25
+"""Time in which the allowance pays for one frame, in seconds.
+
+A busy machine handles only a few dozen messages per second. With shorter frames, that would be measured as a low
+bandwidth, which would shrink the frames further.
+"""
 
 MIN_FRAME_BYTES = 2 * 1024
 
@@ -55,12 +59,14 @@ class ExchangeDriver:
 
     Attributes:
         cpu_s: CPU time used for encoding so far, in seconds.
+        compute_s: The longest wall time for computing a leg, including waits for a core, the GPU and the weights.
     """
 
     def __init__(
         self, protocol: ExchangeProtocol, stream: Stream, view: WeightsView, idle_timeout_s: float, bits_per_s: float
     ) -> None:
         self.cpu_s = 0.0
+        self.compute_s = 0.0
         self._protocol = protocol
         self._stream = stream
         self._view = view
@@ -104,7 +110,9 @@ class ExchangeDriver:
         try:
             while not protocol.ended:
                 if protocol.has_work:
+                    began_s = runtime.monotonic()
                     await asyncio.to_thread(self._compute)
+                    self.compute_s = max(self.compute_s, runtime.monotonic() - began_s)
                 else:
                     await self._await_progress()
                 self._wake_sender.set()

@@ -10,6 +10,7 @@ from contextlib import ExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -465,3 +466,19 @@ async def test_a_ban_is_forgotten_while_the_peer_is_paused_for_a_night(tmp_path:
     async with training(ann, ben):
         await ben.offer_to("ann")
         assert ben.events("exchange")
+
+
+async def test_partners_learn_to_wait_for_a_peer_whose_machine_is_busy(tmp_path: Path) -> None:
+    async with pair(tmp_path, offering="") as (ann, ben):
+        read = ben.averager.view.read
+        ben.averager.view.norm()
+
+        def read_late(function: Any) -> torch.Tensor:
+            runtime.sleep(12)  # It waits for a core, which takes no CPU time.
+            return read(function)
+
+        ben.averager.view.read = read_late  # type: ignore[method-assign]
+        for _ in range(3):
+            await ann.offer_to("ben")
+            await until(lambda: ann.is_idle and ben.is_idle)
+        assert [each["event"] for each in ann.events("skip", "exchange")] == ["skip", "exchange", "exchange"]

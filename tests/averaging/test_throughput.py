@@ -38,6 +38,20 @@ class RelayedNetwork(ShapedNetwork):
         return stream
 
 
+class BusyNetwork(ShapedNetwork):
+    """The network of a machine that needs at least 50 ms to send any message."""
+
+    async def dial(self, address: str, timeout_s: float) -> Any:
+        stream: Any = await super().dial(address, timeout_s)
+        send = stream.send
+
+        async def send_late(*arguments: Any) -> None:
+            await asyncio.gather(send(*arguments), asyncio.sleep(0.05))
+
+        stream.send = send_late
+        return stream
+
+
 async def measure(folder: Path, *uplinks: Uplink, kind: type[ShapedNetwork] = ShapedNetwork) -> tuple[float, float]:
     """Return the upload rate and the median bandwidth estimate of the first peer, in bit/s."""
     hub = MemoryHub()
@@ -109,3 +123,14 @@ async def test_a_peer_on_a_fast_connection_uploads_as_much_as_its_limit_allows(t
 async def test_a_peer_uploads_its_allowance_through_a_relay(tmp_path: Path) -> None:
     bits_per_s, _ = await measure(tmp_path, Uplink(10e6), Uplink(10e6), kind=RelayedNetwork)
     assert 0.75 * 5e6 < bits_per_s < 1.1 * 5e6
+
+
+@pytest.mark.slow
+async def test_a_busy_machine_is_not_mistaken_for_a_thin_uplink(tmp_path: Path) -> None:
+    hub = MemoryHub()
+    ann, ben = (
+        ExchangePeer(BusyNetwork(hub, name, HOME), tmp_path, UNCOMPRESSED, shapes=LARGE) for name in ("ann", "ben")
+    )
+    async with training(ann, ben, offering=[ann]):
+        await asyncio.sleep(2 * WARM_UP_S)
+    assert ann.averager.pacer.bandwidth.bits_per_s == pytest.approx(5e6, rel=0.3)
