@@ -95,7 +95,7 @@ def sign_record(member: Member, identity: Identity) -> bytes:
         ticket=member.ticket,
         summary=claims.state.to_wire(),
         work=min(claims.work, MAX_TOKENS),
-        overloaded=claims.is_overloaded,
+        is_overloaded=claims.is_overloaded,
         **{name: getattr(claims, name) for name in _MEASURES if _is_plausible(name, getattr(claims, name))},
         partners=[partner for partner in claims.partners if PEER_ID.fullmatch(partner)][:MAX_PARTNERS],
     ).SerializeToString()
@@ -136,7 +136,7 @@ def open_record(data: bytes, envelope_only: bool = False) -> Member:
         partners=tuple(record.partners),
         state=state,
         work=min(record.work, MAX_TOKENS),
-        is_overloaded=record.overloaded,
+        is_overloaded=record.is_overloaded,
     )
     addresses = tuple(with_key(signed.public_key, place) for place in record.addresses)
     return Member(

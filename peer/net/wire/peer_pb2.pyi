@@ -367,7 +367,7 @@ class Packet(_message.Message):
     def __init__(self, token: _Optional[bytes] = ..., seen: _Optional[str] = ..., payload: _Optional[bytes] = ..., refusal: _Optional[str] = ...) -> None: ...
 
 class Record(_message.Message):
-    __slots__ = ("envelope", "protocol", "release", "run_id", "peer_id", "addresses", "round", "shard", "expires_s", "node", "swarm_size", "ticket", "summary", "loss", "tokens_per_s", "up_bits_per_s", "step_work", "sweep_s", "partners", "work", "overloaded")
+    __slots__ = ("envelope", "protocol", "release", "run_id", "peer_id", "addresses", "round", "shard", "expires_s", "node", "swarm_size", "ticket", "summary", "loss", "tokens_per_s", "up_bits_per_s", "step_work", "sweep_s", "partners", "work", "is_overloaded")
     ENVELOPE_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
@@ -388,7 +388,7 @@ class Record(_message.Message):
     SWEEP_S_FIELD_NUMBER: _ClassVar[int]
     PARTNERS_FIELD_NUMBER: _ClassVar[int]
     WORK_FIELD_NUMBER: _ClassVar[int]
-    OVERLOADED_FIELD_NUMBER: _ClassVar[int]
+    IS_OVERLOADED_FIELD_NUMBER: _ClassVar[int]
     envelope: int
     protocol: int
     release: str
@@ -409,8 +409,8 @@ class Record(_message.Message):
     sweep_s: float
     partners: _containers.RepeatedScalarFieldContainer[str]
     work: int
-    overloaded: bool
-    def __init__(self, envelope: _Optional[int] = ..., protocol: _Optional[int] = ..., release: _Optional[str] = ..., run_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., round: _Optional[int] = ..., shard: _Optional[int] = ..., expires_s: _Optional[float] = ..., node: _Optional[str] = ..., swarm_size: _Optional[float] = ..., ticket: _Optional[bytes] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., loss: _Optional[float] = ..., tokens_per_s: _Optional[float] = ..., up_bits_per_s: _Optional[float] = ..., step_work: _Optional[float] = ..., sweep_s: _Optional[float] = ..., partners: _Optional[_Iterable[str]] = ..., work: _Optional[int] = ..., overloaded: bool = ...) -> None: ...
+    is_overloaded: bool
+    def __init__(self, envelope: _Optional[int] = ..., protocol: _Optional[int] = ..., release: _Optional[str] = ..., run_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., round: _Optional[int] = ..., shard: _Optional[int] = ..., expires_s: _Optional[float] = ..., node: _Optional[str] = ..., swarm_size: _Optional[float] = ..., ticket: _Optional[bytes] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., loss: _Optional[float] = ..., tokens_per_s: _Optional[float] = ..., up_bits_per_s: _Optional[float] = ..., step_work: _Optional[float] = ..., sweep_s: _Optional[float] = ..., partners: _Optional[_Iterable[str]] = ..., work: _Optional[int] = ..., is_overloaded: bool = ...) -> None: ...
 
 class SignedRecord(_message.Message):
     __slots__ = ("record", "public_key", "signature")
