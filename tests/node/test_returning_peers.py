@@ -1,0 +1,186 @@
+"""Peers that return or join find the furthest model, and one visitor cannot spoil it while they are away."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+import peer
+from peer.run.definition import ExchangeConfig, OuterConfig
+from peer.system import runtime
+from tests.node.auxiliary_swarm import SERVERS, AuxiliarySwarm
+
+pytestmark = pytest.mark.virtual
+
+SERVER = SERVERS[0]
+ROUND_S, STEP_S, LAG = 20.0, 5.0, 2
+RUN = peer.Run(
+    "night",
+    rounds=1000,
+    round_seconds=ROUND_S,
+    exchange=ExchangeConfig(per_round=4, codec="none", max_lag=LAG),
+    outer=OuterConfig(gain=1.0),
+)
+
+
+class Volunteers(AuxiliarySwarm):
+    """Members whose loss falls slowly from 4 to 3 as their weights go from 0 to 1."""
+
+    def arrive(self, *names: str, up_bits_per_s: float = 1e9) -> None:
+        for name in names:
+            self._start(name, partial(self._train, name), up_bits_per_s, {})
+
+    async def leave(self, *names: str) -> None:
+        await asyncio.gather(*(self.peers[each].stop() for each in names))
+
+    def round(self, name: str) -> int:
+        return self.node(name).replica.status.round
+
+    def _train(self, name: str, swarm: peer.Swarm, frozen: bool = False) -> None:
+        weights = nn.Parameter(torch.zeros(256))
+        inner = torch.optim.SGD([weights], lr=0.005)
+        model = nn.ParameterDict({"w": weights})
+        optimizer = peer.Optimizer(swarm, model, inner, eval_fn=lambda: 3 + (weights - 1).square().mean())
+        while not optimizer.finished:
+            runtime.sleep(STEP_S)
+            weights.grad = weights.detach() - 1
+            optimizer.step()
+
+
+@asynccontextmanager
+async def volunteers(folder: Path, run: peer.Run = RUN) -> AsyncIterator[Volunteers]:
+    """Yield the swarm of a run that was signed much longer ago than it lasts."""
+    swarm = Volunteers(folder, run)
+    await asyncio.sleep(1e6)
+    try:
+        yield swarm
+    finally:
+        await swarm.stop()
+
+
+async def spend_an_evening(swarm: Volunteers) -> None:
+    """Let "ann" leave early, and "ben" and "cat" later. Then "eve" is alone with the auxiliary peer."""
+    swarm.start_server()
+    swarm.arrive("ann", "ben", "cat")
+    await swarm.train(3, "ann")
+    await swarm.leave("ann")
+    await swarm.train(12, "ben")
+    await swarm.leave("ben", "cat")
+    await asyncio.sleep(10 * ROUND_S)
+    swarm.arrive("eve")
+    await swarm.until(lambda: swarm.events("eve", "start"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("round", "tokens"), [(0, 10**6), (8, 10**6), (984, 0)], ids=["offer", "tokens", "rounds"])
+async def test_a_visitor_cannot_end_the_run_through_the_auxiliary_peer(tmp_path: Path, round: int, tokens: int) -> None:
+    async with volunteers(tmp_path, replace(RUN, tokens=12_000)) as swarm:
+        await spend_an_evening(swarm)
+        eve = swarm.node("eve").replica
+        await swarm.between_steps("eve", lambda state: eve.set_round(state.round + round, state.tokens + tokens))
+        await asyncio.sleep(10 * ROUND_S)
+        await swarm.leave("eve")
+        swarm.arrive("ann", "ben")
+        await swarm.train(5, "ann", "ben")
+        for name in ("ann", "ben", SERVER):
+            status = swarm.node(name).replica.status
+            assert 17 < status.round < 30 and status.tokens < 2000 and not status.is_done
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("non_iid", [False, True])
+@pytest.mark.parametrize("lead", [0, 8], ids=["by deltas", "by a download"])
+async def test_the_swarm_returns_to_the_model_from_before_a_visitor(tmp_path: Path, lead: int, non_iid: bool) -> None:
+    async with volunteers(tmp_path, replace(RUN, exchange=replace(RUN.exchange, non_iid=non_iid))) as swarm:
+        await spend_an_evening(swarm)
+        evening = float(swarm.weights(SERVER).mean())
+        eve = swarm.node("eve").replica
+        await swarm.between_steps("eve", lambda state: eve.set_round(state.round + lead, state.tokens + 10 * lead))
+        async with asyncio.timeout(100 * ROUND_S):
+            while swarm.weights(SERVER).mean() > -2:
+                swarm.weights("eve").copy_(swarm.weights(SERVER) - (3 if lead else 0.1))
+                await asyncio.sleep(1)
+        await swarm.leave("eve")
+        swarm.arrive("ann")
+        await swarm.train(6, "ann")
+        assert [each["reason"] for each in swarm.peers["ann"].events("state-decision")] == ["worse", "no-worse"]
+        assert swarm.weights("ann").mean() > evening and swarm.weights(SERVER).mean() > evening
+
+
+async def test_the_round_of_an_auxiliary_peer_that_cannot_exchange_advances_only_by_downloads(tmp_path: Path) -> None:
+    async with volunteers(tmp_path) as swarm:
+        swarm.start_server(max_jobs=0)
+        swarm.arrive("ann", "ben")
+        await swarm.train(10, "ann")
+        assert swarm.round(SERVER) == swarm.events(SERVER, "state-decision")[-1]["round"] >= 10 - LAG - 2
+
+
+async def test_a_member_cannot_claim_the_end_of_a_run_that_was_signed_long_ago(tmp_path: Path) -> None:
+    async with volunteers(tmp_path) as swarm:
+        swarm.arrive("ann", "ben", "eve")
+        await swarm.train(2, "eve")
+        swarm.weights("eve").fill_(1.0)
+        await swarm.between_steps("eve", lambda _: swarm.node("eve").replica.set_round(990, 12_000))
+        await swarm.train(4, "ann", "ben")
+        assert max(swarm.round("ann"), swarm.round("ben")) < 8
+
+
+async def test_a_peer_is_told_of_a_further_model_that_is_offline_and_stops_for_it(tmp_path: Path) -> None:
+    async with volunteers(tmp_path) as swarm:
+        swarm.arrive("ann", "ben")
+        await swarm.train(1, "ben")
+        await swarm.leave("ben")
+        await swarm.train(12, "ann")
+        await swarm.leave("ann")
+        await asyncio.sleep(8 * 3600)
+        swarm.arrive("ben")
+        await asyncio.sleep(60)
+        ben = swarm.peers["ben"]
+        (alarm,) = ben.alarms("further-model-offline")
+        assert "ann" in alarm["detail"] and "peer run appoint" in alarm["detail"]
+        swarm.arrive("ann")
+        await asyncio.sleep(60)
+        assert abs(swarm.round("ben") - swarm.round("ann")) <= 1 and swarm.round("ann") > 13
+        assert "syncing" in [each["phase"] for each in ben.events("activity")]
+        assert not ben.alarms("further-model-offline")[-1]["on"] and not swarm.events("ann", "alarm")
+
+
+async def test_a_joiner_and_a_peer_that_was_away_briefly_end_with_the_others(tmp_path: Path) -> None:
+    round_s = 120.0
+    async with volunteers(tmp_path, replace(RUN, rounds=5, round_seconds=round_s)) as swarm:
+        swarm.arrive("ann", "ben")
+        await swarm.train(1, "ben")
+        await swarm.leave("ben")
+        await asyncio.sleep(1.8 * round_s)
+        swarm.arrive("ben", "cat")
+        await swarm.end()
+        ends_s = [swarm.events(name, "round")[-1]["at_s"] for name in swarm.peers]
+        assert max(ends_s) - min(ends_s) < round_s / 6
+
+
+@pytest.mark.slow
+async def test_thirty_peers_get_one_model_from_each_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peer.statesync.blocks.BLOCK_ELEMENTS", 4)
+    run = replace(RUN, round_seconds=60.0, exchange=ExchangeConfig(per_round=0))
+    up_bits_per_s = 100.0
+    async with volunteers(tmp_path, run) as swarm:
+        swarm.arrive("first", up_bits_per_s=up_bits_per_s)
+        await swarm.train(2, "first")
+        began_s = runtime.monotonic()
+        names = [f"peer{number}" for number in range(30)]
+        swarm.arrive(*names, up_bits_per_s=up_bits_per_s)
+        await swarm.until(lambda: all(swarm.events(name, "start") for name in names))
+        assert {swarm.events(name, "start")[0]["how"] for name in names} == {"caught-up"}
+        size_bytes = min(each["size_bytes"] for name in names for each in swarm.events(name, "state-sync"))
+        downloads = (runtime.monotonic() - began_s) / (8 * size_bytes / up_bits_per_s)
+        print("DOWNLOADS", downloads, size_bytes)
+        assert downloads < 2 * math.log2(len(names))  # The first holder alone would need thirty.
