@@ -75,6 +75,8 @@ class OfflineModelAlarm:
             f"peer is at round {self._replica.status.round}), so the work on one of the two will be lost. Ask them to "
             "come online until this peer has caught up"
         )
-        if self._replica.run.organizer and not access.auxiliaries:
+        if access.auxiliaries:
+            detail += ", and ask the organizer to check the auxiliary peer"
+        elif self._replica.run.organizer:
             detail += ". To keep the latest model online, the organizer can add a server with: peer run appoint HOST"
         return detail

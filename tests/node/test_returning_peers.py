@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -146,7 +145,7 @@ async def test_a_peer_is_told_of_a_further_model_that_is_offline_and_stops_for_i
         await asyncio.sleep(60)
         ben = swarm.peers["ben"]
         (alarm,) = ben.alarms("further-model-offline")
-        assert "ann" in alarm["detail"] and "peer run appoint" in alarm["detail"]
+        assert "ann" in alarm["detail"] and "come online" in alarm["detail"]
         swarm.arrive("ann")
         await asyncio.sleep(60)
         assert abs(swarm.round("ben") - swarm.round("ann")) <= 1 and swarm.round("ann") > 13
@@ -182,5 +181,4 @@ async def test_thirty_peers_get_one_model_from_each_other(tmp_path: Path, monkey
         assert {swarm.events(name, "start")[0]["how"] for name in names} == {"caught-up"}
         size_bytes = min(each["size_bytes"] for name in names for each in swarm.events(name, "state-sync"))
         downloads = (runtime.monotonic() - began_s) / (8 * size_bytes / up_bits_per_s)
-        print("DOWNLOADS", downloads, size_bytes)
-        assert downloads < 2 * math.log2(len(names))  # The first holder alone would need thirty.
+        assert downloads < 8  # The first holder alone would need thirty.
