@@ -14,7 +14,8 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Literal
@@ -44,6 +45,13 @@ table inet firewall {{
         iifname "{WAN}" meta l4proto {{ tcp, udp }} drop
     }}
 }}
+"""
+
+_UNPLUGGED = """
+table inet unplugged {
+    chain input { type filter hook input priority 0; policy drop; iifname "lo" accept; }
+    chain output { type filter hook output priority 0; policy drop; oifname "lo" accept; }
+}
 """
 
 _MINIUPNPD = f"""
@@ -112,6 +120,13 @@ class Node:
                 subprocess.run(command.split(), input=stdin, check=True, capture_output=True, text=True).stdout
                 for command in commands
             )
+
+    @contextmanager
+    def unplugged(self) -> Iterator[None]:
+        """Silently drop all packets to and from this node for the duration of a block."""
+        self.run("nft -f -", stdin=_UNPLUGGED)
+        yield
+        self.run("nft delete table inet unplugged")
 
     def carried_bytes(self, device: str = WAN) -> int:
         """Return the total bytes sent and received on a network device."""
