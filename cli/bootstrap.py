@@ -17,6 +17,7 @@ from peer.net.link_scope import Scope, scope_of
 from peer.system.files import raise_file_limit
 from peer.system.home import HOME, RENEW_S, Home
 from peer.system.signals import run_until_signal
+from peer.system.tasks import start_service
 
 from .help import ADDRESSES, Command, examples, link_argument, option, settings
 
@@ -44,18 +45,25 @@ def command(**flags: Any) -> None:
 
 
 async def _serve(config: Config) -> None:
-    from peer.net.base import describe_overload
+    from peer.net.base import cancel_tasks, describe_overload
     from peer.net.client import refuse_stream
     from peer.net.limits import RateLimits
     from peer.net.network import InternetNetwork
+    from peer.run.amendment_store import AmendmentStore
 
     home = Home(config.home)
     with home.lock("", ""):
         identity = Identity.load(home.path)
         endpoint = replace(config.endpoint, dht_first=True, lan=False, secret=config.link.secret if config.link else "")
         network = InternetNetwork(identity, home.path, endpoint, RateLimits(config.max_upload, relay_share=1.0))
+        tasks: list[asyncio.Task[None]] = []
         try:
-            await network.start(refuse_stream)
+            if config.link and config.link.secret:
+                store = AmendmentStore(config.link, home.amendment(config.link.run_id))
+                await network.start(store.serve_stream)
+                tasks = [start_service(store.follow(network, tuple, lambda: network.set_access(store.current.access)))]
+            else:
+                await network.start(refuse_stream)
             best, *others = sorted(network.bootstraps, key=_is_loopback)
             home.write_address(best)
             click.echo(_describe_node(best, others, network.is_isolated, config.link))
@@ -70,6 +78,7 @@ async def _serve(config: Config) -> None:
                 home.renew_lock()
                 await asyncio.sleep(RENEW_S)
         finally:
+            await cancel_tasks(tasks)
             await network.close()
 
 

@@ -28,7 +28,7 @@ from peer.net.records.summary import StateSummary
 from peer.net.version import PROTOCOL, Version, describe_skew
 from peer.net.wire.peer_pb2 import Message
 from peer.run.amendment import Amendment
-from peer.run.amendment_store import CLIENT_ASKS, SPREAD, AmendmentStore
+from peer.run.amendment_store import AmendmentStore
 from peer.run.definition import Run
 from peer.system import files, runtime
 
@@ -317,8 +317,8 @@ class MemberList:
         self._add([record for record in records if record is not None and record.run_id == self.run_id], partner)
 
     def _add(self, records: Sequence[Member], partner: str = "") -> list[Member]:
-        """Add the records that have a valid ticket to the sample, and return them."""
-        valid = [each for each in records if self._has_ticket(each.peer_id, each.ticket)]
+        """Add the records of admitted members to the sample, and return them."""
+        valid = [each for each in records if self._is_member(each)]
         self._sample.add(valid, self.now(), partner)
         return valid
 
@@ -377,7 +377,7 @@ class MemberList:
     async def refresh_amendment(self) -> bool:
         """Fetch the amendment from other peers and return whether it changed."""
         is_first = self._is_client and not self.amendments.refreshed
-        return await self.amendments.refresh(self.network, CLIENT_ASKS if is_first else SPREAD)
+        return await self.amendments.refresh(self.network, thorough=is_first)
 
     # ------------------------------------------------------------------
 

@@ -135,6 +135,18 @@ async def find_responsive(candidates: Sequence[T], probe: Callable[[T], Awaitabl
     return found
 
 
+async def find_reachable(network: Network, members: Sequence[Member], count: int) -> list[Member]:
+    """Return up to `count` members that can be dialed, trying them in order. Their connections are kept for reuse."""
+
+    async def can_dial(member: Member) -> bool:
+        with suppress(Unreachable):
+            await (await dial_any(network, member.addresses)).close()
+            return True
+        return False
+
+    return await find_responsive(members, can_dial, count)
+
+
 @asynccontextmanager
 async def open_request(network: Network, member: Member, request: Message, timeout_s: float) -> AsyncIterator[Stream]:
     """Context manager that sends a request on a new stream, yields the stream, and closes it on exit.

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
-from peer.errors import ConfigError
-from peer.net.base import Network, Stream, describe_isolation
+from peer.errors import ConfigError, Refusal
+from peer.net.base import Network, Stream, describe_isolation, refuse
 from peer.net.dht import KNOWN_FILE
 from peer.net.hivemind_node import PORTS_FILE
 from peer.net.identity import Identity
@@ -45,6 +45,11 @@ class ClientOptions(Endpoint):
     known_peers_file: Path | None = None
     ports_of: Path | None = None
     port_mapping: bool = field(default=False, kw_only=True)
+
+    @property
+    def may_register(self) -> bool:
+        """Whether the client stands in for a stopped peer. A running peer with its identity would be displaced."""
+        return self.ports_of is not None
 
 
 def client_session(options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
@@ -86,4 +91,5 @@ async def connect(options: ClientOptions) -> AsyncIterator[Network]:
 
 
 async def refuse_stream(stream: Stream) -> None:
-    """Close the stream immediately."""
+    """Refuse a request. If the stream were only closed, that would confirm the caller's amendment."""
+    await refuse(stream, Refusal("run", "this node takes part in no run; try another peer"))

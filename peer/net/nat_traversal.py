@@ -25,6 +25,8 @@ import struct
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Literal
 
+import grpc
+import grpc.aio
 from cachetools import TTLCache
 
 from peer.errors import RelayBusy, Unreachable, printable
@@ -454,6 +456,8 @@ class NatTraversal:
             keep = True
             return connection, "relayed"
         except PIPE_ERRORS as error:
+            if isinstance(error, grpc.aio.AioRpcError) and error.code() is grpc.StatusCode.PERMISSION_DENIED:
+                raise Unreachable(f"the relay refuses this peer: {printable(error.details() or '')}") from error
             raise Unreachable(f"the connection to the relay {location_of(relay)} was lost") from error
         finally:
             if arriving is not None:

@@ -11,7 +11,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar
 
-from peer.errors import ConfigError, ProtocolError, Refusal, Unreachable
+from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.net.addresses import (
     LOOPBACK,
     MAX_PORT,
@@ -49,7 +49,7 @@ from peer.net.limits import LoadMonitor, RateLimits
 from peer.net.nat_traversal import NatTraversal
 from peer.net.reachability import ReachabilityMonitor
 from peer.net.relay import RelayServer
-from peer.net.tickets import NO_TICKET, has_ticket, make_ticket
+from peer.net.tickets import has_ticket, make_ticket
 from peer.system.files import write_atomically
 from peer.system.tasks import start_service
 
@@ -105,6 +105,11 @@ class Endpoint:
     port_mapping: bool = True
     secret: str = field(default="", repr=False)
 
+    @property
+    def may_register(self) -> bool:
+        """Whether this node registers with relays if it cannot be dialed."""
+        return True
+
 
 class InternetNetwork:
     """Implementation of `peer.net.base.Network` over TCP.
@@ -138,7 +143,6 @@ class InternetNetwork:
         self._limits = limits or RateLimits()
         self._transport = GrpcTransport(identity, limits=self._limits)
         self._secret = endpoint.secret
-        self._access: Access | None = None
         self._ticket = make_ticket(self._secret, self.peer_id)
         self._is_public = endpoint.dht_first
         self._dht_outside = dht_outside
@@ -155,6 +159,7 @@ class InternetNetwork:
         self._monitor = ReachabilityMonitor(
             self._transport, self._traversal, self._relays, self._announce, endpoint.port_mapping
         )
+        self._monitor.may_register = endpoint.may_register
         is_local_swarm = bool(bootstraps) and all(is_own_address(each.host) for each in self._bootstraps)
         uses_lan = endpoint.lan and not is_local_swarm and self._listen in (None, own_host())
         self._lan = LanDiscovery(self._lan_announcement, self._dht.join) if uses_lan else None
@@ -202,7 +207,7 @@ class InternetNetwork:
 
     def set_access(self, access: Access) -> None:
         """Stay connected to the auxiliary peers, and treat excluded peers as strangers."""
-        self._access = access
+        self._relay.check_access = access.check
         appointed: list[Multiaddr] = []
         dismissed: list[Multiaddr] = []
         for peer_id, address in access.auxiliaries.items():
@@ -210,13 +215,8 @@ class InternetNetwork:
                 (dismissed if access.check(peer_id) else appointed).append(parse_multiaddr(address))
         self._dht.set_auxiliaries(appointed, dismissed)
 
-    def _check_member(self, peer_id: str, ticket: bytes) -> Refusal | None:
-        if not has_ticket(self._secret, peer_id, ticket):
-            return NO_TICKET
-        return None if self._access is None else self._access.check(peer_id)
-
     def _is_member(self, record: Member) -> bool:
-        return self._check_member(record.peer_id, record.ticket) is None
+        return has_ticket(self._secret, record.peer_id, record.ticket) and not self._relay.check_access(record.peer_id)
 
     async def ping_public_node(self) -> bool:
         """Return whether a bootstrap node answers, or whether this machine is online if it is the entry node."""

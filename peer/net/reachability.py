@@ -22,10 +22,11 @@ from typing import Any, NamedTuple
 
 from peer.errors import Unreachable, printable
 from peer.net.addresses import ip_version, is_routable, location_of, parse_address, parse_peer
-from peer.net.base import Reachability, cancel_tasks, wait_for_event
+from peer.net.base import Reachability, cancel_tasks, find_responsive, wait_for_event
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.interfaces import local_hosts
 from peer.net.nat_traversal import NatTraversal
+from peer.net.relay import is_port_open
 from peer.system import runtime
 from peer.system.tasks import start_service
 
@@ -34,6 +35,7 @@ CHECK_S, RETRY_S = 600.0, 10.0
 
 TICK_S = 2.0
 REGISTER_TIMEOUT_S = 10.0
+CANDIDATES = 8
 OBSERVERS = 3
 """Number of peers that are asked to dial this peer. The check ends after two successful attempts."""
 
@@ -77,6 +79,7 @@ class ReachabilityMonitor:
         addresses: Verified addresses of this peer, in order of preference.
         dht_port: The external port of this peer's DHT node. The caller sets it before `run`.
         dht_hosts: For each IP version, the host at which that port has been reached.
+        may_register: Whether to register with relays.
         has_observers: Whether the latest check has found any peer to ask. There are none on a private network.
     """
 
@@ -93,6 +96,7 @@ class ReachabilityMonitor:
         self.dht_port = 0
         self.dht_hosts: dict[int, str] = {}
         self.has_observers = True
+        self.may_register = True
         self._transport = transport
         self._traversal = traversal
         self._find_relays = find_relays
@@ -142,11 +146,18 @@ class ReachabilityMonitor:
         usable = {version: [each for each in relays if _version_of(each) == version] for version in hosts}
         self.has_observers = any(usable.values())
         self.dht_hosts = {version: host for version, host in self.dht_hosts.items() if usable.get(version)}
-        found = [await self._measure_with(each) for each in usable.values() if each]
+        found = [await self._measure_with(await self._drop_vanished(each)) for each in usable.values() if each]
         found.sort(key=lambda each: _ORDER.index(each[0].route))
         self.reachability = found[0][0] if found else Reachability("unknown", "no peer is available for the check yet")
         self.addresses = tuple(address for _, addresses in found for address in addresses)
         self._traversal.own_addresses = tuple(address for address in self.addresses if "/" not in address)
+
+    async def _drop_vanished(self, relays: Sequence[str]) -> Sequence[str]:
+        """Return the first relays that accept connections, since a record outlives its relay."""
+        alive = await find_responsive(relays, lambda each: is_port_open(*parse_peer(each)[1:]), CANDIDATES)
+        if self.addresses and not alive:  # A saturated uplink must not cost this peer its verified addresses.
+            return relays
+        return [each for each in relays if each in alive or each in self._registered]
 
     async def _measure_with(self, relays: Sequence[str]) -> tuple[Reachability, list[str]]:
         """Determine how this peer can be reached over the IP version that the given relays use.
@@ -174,7 +185,7 @@ class ReachabilityMonitor:
                 if not is_dht_reachable:
                     detail += f" on port {port}; others can join through it only if port {self.dht_port} is open too"
                 return Reachability("direct", detail), [address]
-        registered = await self._register(relays)
+        registered = await self._register(relays) if self.may_register else []
         if not registered:
             return Reachability("none", f"inbound connections fail ({refused}), and no relay is available"), []
         key = self._transport.address().partition("@")[0]

@@ -25,7 +25,7 @@ from urllib.parse import unquote
 import grpc
 import grpc.aio
 
-from peer.errors import Unreachable
+from peer.errors import Refusal, Unreachable
 from peer.net.addresses import format_address, parse_address, parse_peer
 from peer.net.base import cancel_tasks
 from peer.net.grpc_transport import GrpcTransport, caller_key
@@ -159,12 +159,14 @@ class RelayServer:
         secret: The secret for which each call must carry a ticket, or an empty string to serve everyone.
 
     Attributes:
+        check_access: Returns a refusal if the run excludes a peer. Such a peer is treated as one without a ticket.
         is_paused: Whether the relay forwards nothing for the time being.
         relayed_bytes: Number of bytes forwarded so far. Each of them has been received and sent.
     """
 
     def __init__(self, transport: GrpcTransport, bits_per_s: float, secret: str = "") -> None:
         self._secret = secret
+        self.check_access: Callable[[str], Refusal | None] = lambda _: None
         self.bits_per_s = bits_per_s
         self.is_open = bits_per_s > 0
         self.is_paused = False
@@ -199,7 +201,7 @@ class RelayServer:
                 await (await self._transport.connect(address, DIAL_BACK_TIMEOUT_S)).close()
             except Unreachable as error:
                 return DialBackResponse(seen=seen, detail=str(error))
-            return DialBackResponse(seen=seen, reachable=True, dht_reachable=await _is_open(host, request.dht_port))
+            return DialBackResponse(seen=seen, reachable=True, dht_reachable=await is_port_open(host, request.dht_port))
 
     async def Register(self, request: RegisterRequest, context: Any) -> AsyncIterator[Invitation]:
         """Stream invitations to the caller. A new registration replaces the caller's previous registration."""
@@ -284,7 +286,7 @@ class RelayServer:
         try:
             await asyncio.gather(own.introduce(other.seen, refusal), other.introduce(own.seen, refusal))
             if not refusal:
-                await splice(own, other, self._throttle)
+                await splice(own, other, lambda size_bytes: self._throttle(size_bytes, *peers))
             else:  # A router might forget the observed ports if the connections were closed during the hole punching.
                 await asyncio.wait((own.closed, other.closed), timeout=CONNECT_TIMEOUT_S)
         except PIPE_ERRORS:
@@ -305,14 +307,16 @@ class RelayServer:
             return "one of the two peers is at its connection limit"
         return ""
 
-    async def _throttle(self, size_bytes: int) -> None:
+    async def _throttle(self, size_bytes: int, *peers: str) -> None:
         """Wait until the rate limit allows the data to be forwarded.
 
         Raises:
-            ConnectionError: If the relay is paused.
+            ConnectionError: If the relay is paused, or if one of the peers has been excluded.
         """
         if self.is_paused:
             raise ConnectionError("the relay is paused")
+        if any(map(self.check_access, peers)):
+            raise ConnectionError("one of the two peers has been excluded")
         self.relayed_bytes += size_bytes
         await asyncio.sleep(self._bucket.take(size_bytes, asyncio.get_running_loop().time()))
 
@@ -322,6 +326,8 @@ class RelayServer:
         peer_id = peer_id_of(public_key)
         if not has_ticket(self._secret, peer_id, dict(context.invocation_metadata()).get(TICKET_KEY, b"")):
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, "this relay serves only the members of its run")
+        if refusal := self.check_access(peer_id):
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, refusal.detail)
         if self._calls[peer_id] >= MAX_CALLS_PER_PEER:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"too many open calls (max {MAX_CALLS_PER_PEER})")
         self._calls[peer_id] += 1
@@ -332,7 +338,7 @@ class RelayServer:
         self._calls -= Counter([peer_id])
 
 
-async def _is_open(host: str, port: int) -> bool:
+async def is_port_open(host: str, port: int) -> bool:
     """Return whether a TCP port accepts connections."""
     with suppress(OSError, OverflowError):
         async with asyncio.timeout(DIAL_BACK_TIMEOUT_S):

@@ -75,6 +75,9 @@ BOOTSTRAP_TIMEOUT_S = 30.0
 MIN_SUSPEND_S = 30.0
 """Shortest jump of the system clock that counts as a suspend."""
 
+INVITATION_TIMEOUT_S = 45.0
+"""Time after which an invited peer reports that no member has confirmed its invitation. It keeps asking."""
+
 MAX_SHARD_CHANGES = 4
 """Limit between two pauses. A change restarts reading, so false claims could make this peer repeat its data."""
 
@@ -153,7 +156,7 @@ class Node:
         await self._gate.wait()
         await self._connect()
         await self._changed.wait_for(lambda: self.components)  # The script has been loading the model.
-        await self.members.refresh_amendment()
+        await self._fetch_amendment()
         self._apply_amendment()
         async with background(self._follow_amendments()):
             if self.config.invitation_only:
@@ -310,6 +313,15 @@ class Node:
             await self._gate.run(self._catch_up)
 
     # ------------------------------------------------------------------ waits and background tasks
+
+    async def _fetch_amendment(self) -> None:
+        """Ask for the latest amendment. An invited peer persists, because a busy member may miss a request."""
+        end_s = runtime.monotonic() + INVITATION_TIMEOUT_S
+        with activity("asking for the access list"):
+            await self.members.refresh_amendment()
+            while self._is_invitation_unknown and runtime.monotonic() < end_s:
+                await asyncio.sleep(2 * TICK_S)
+                await self.members.refresh_amendment()
 
     async def _reach_bootstrap(self) -> None:
         network = self.members.network
@@ -682,8 +694,8 @@ class Node:
         if refusal is not None or not self.members.amendments.refreshed:
             return refusal
         # An older access list might admit peers that the organizer has since excluded.
-        if self._has_invitation and self.members.peer_id not in self._access.invited:
-            return Refusal("uninvited", "no peer knows of this invitation yet; ask the organizer to start a peer")
+        if self._is_invitation_unknown:
+            return Refusal("uninvited", "no peer has confirmed this invitation; ask the organizer to start a peer")
         return self.members.check_access(self.members.peer_id)
 
     async def _check_invitation_only(self) -> None:
@@ -699,6 +711,10 @@ class Node:
     @property
     def _has_invitation(self) -> bool:
         return self.home.invited.exists()
+
+    @property
+    def _is_invitation_unknown(self) -> bool:
+        return self._has_invitation and self.members.peer_id not in self._access.invited
 
     @property
     def _may_share_link(self) -> bool:

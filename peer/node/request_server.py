@@ -37,7 +37,7 @@ class RequestServer:
         self._check_active = check_active
         self._run_config = RunConfigServer(run)
         self._limiter = ConnectionLimiter()
-        self._silent: list[asyncio.Timeout] = []  # of the streams that have sent nothing yet, oldest first
+        self._unadmitted: list[asyncio.Timeout] = []  # of the streams that have no slot, oldest first
         self._errors = ErrorAlarm(events)
         self._components: Components | None = None
         self._attached = asyncio.Event()
@@ -50,14 +50,13 @@ class RequestServer:
         self._attached.set()
 
     async def serve(self, stream: IncomingStream) -> None:
-        """Serve one stream, subject to the connection limits. Only a stream with a valid ticket takes a slot."""
+        """Serve one stream, subject to the connection limits. Only the stream of an admitted member takes a slot."""
         if not await wait_for_event(self._attached, FIRST_MESSAGE_TIMEOUT_S) or self._components is None:
             return
         try:
-            if (message := await self._receive_first(stream)) is None:
+            if (message := await self._admit(stream)) is None:
                 return
-            refusal = self._run.check_ticket(stream.peer_id, message.ticket)
-            if refusal := refusal or self._limiter.enter(stream.peer_id, runtime.monotonic()):
+            if refusal := self._limiter.enter(stream.peer_id, runtime.monotonic()):
                 await refuse(stream, refusal)
                 return
             try:
@@ -69,30 +68,41 @@ class RequestServer:
         except Exception as error:  # noqa: BLE001  see `ErrorAlarm`
             self._errors.report("a request from another peer", error)
 
-    async def _receive_first(self, stream: IncomingStream) -> Message | None:
-        """Return the message that carries the ticket, or None if newer streams have displaced this one.
+    async def _admit(self, stream: IncomingStream) -> Message | None:
+        """Return a member's first message, or None if the caller is no member or newer streams have displaced this one.
 
-        A member sends it at once, so streams that stay silent cannot keep a member out, however many there are.
+        A member sends it at once, so the streams of other callers cannot keep a member out, however many there are.
         """
-        if len(self._silent) >= MAX_SILENT_STREAMS:
-            self._silent.pop(0).reschedule(0.0)
+        if len(self._unadmitted) >= MAX_SILENT_STREAMS:
+            self._unadmitted.pop(0).reschedule(0.0)
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as deadline:
-                self._silent.append(deadline)
+                self._unadmitted.append(deadline)
                 try:
-                    return await stream.receive(FIRST_MESSAGE_TIMEOUT_S)
+                    return await self._receive_first(stream)
                 finally:
                     with suppress(ValueError):
-                        self._silent.remove(deadline)
+                        self._unadmitted.remove(deadline)
+        return None
+
+    async def _receive_first(self, stream: IncomingStream) -> Message | None:
+        """Return the first message if it is a member's, and answer it otherwise."""
+        if (message := await stream.receive(FIRST_MESSAGE_TIMEOUT_S)) is None:
+            return None
+        no_ticket = self._run.check_ticket(stream.peer_id, message.ticket)
+        if (refusal := no_ticket or self._members.check_access(stream.peer_id)) is None:
+            return message
+        if message.HasField("amendment_request") and not no_ticket:
+            # A caller that this peer's access list excludes may bring a newer list, or has to learn why it is excluded.
+            await self._members.amendments.serve(stream, message.amendment_request)
+        else:
+            await refuse(stream, refusal)
         return None
 
     async def _answer(self, stream: IncomingStream, message: Message, components: Components) -> None:
         inactive = self._check_active()
         if message.HasField("amendment_request"):
-            # A caller that this peer's access list excludes may bring a newer list, or has to learn why it is excluded.
             await self._members.amendments.serve(stream, message.amendment_request)
-        elif (refusal := self._members.check_access(stream.peer_id)) is not None:
-            await refuse(stream, refusal)
         elif message.HasField("run_request") and (inactive is None or inactive.reason == "starting"):
             await self._run_config.serve(stream, message.run_request)
         elif message.HasField("inquiry"):

@@ -2,20 +2,28 @@
 
 Two peers compare version numbers, and the peer that is behind receives the newer amendment. Every peer saves the
 amendment in its home folder to avoid accepting an older version after a restart.
+
+Relays take part too. They enforce the access list, and they are all that an excluded peer can reach if the members are
+behind NAT.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
 from peer.errors import ProtocolError, Refusal, Unreachable
-from peer.net.base import Member, Network, Stream, open_request, refuse, wait_for_event
+from peer.net.addresses import split_relay
+from peer.net.base import IncomingStream, Member, Network, find_reachable, open_request, refuse, wait_for_event
 from peer.net.identity import Identity, verify
+from peer.net.join_link import JoinLink
+from peer.net.limits import FIRST_MESSAGE_TIMEOUT_S, TokenBucket
+from peer.net.records.liveness import is_fresh
+from peer.net.tickets import NO_TICKET, has_ticket, make_ticket
 from peer.net.wire.peer_pb2 import AmendmentRequest, AmendmentUpdate, Message
 from peer.run.amendment import Amendment, signed_content
 from peer.run.definition import Run
@@ -39,6 +47,9 @@ CLIENT_ASKS = 64
 ANSWER_TIMEOUT_S = 20.0
 """Per-message timeout in seconds. This is long enough to transfer the longest access list (1 MB)."""
 
+EXCLUDED_BITS_PER_S = 64e3
+"""Rate at which the amendment is sent to all excluded peers together. A revoked link makes any number of them."""
+
 _MAX_FILE_BYTES = 2 << 20
 
 
@@ -46,13 +57,14 @@ class AmendmentStore:
     """Stores the newest known amendment of a run in the `current` attribute.
 
     Args:
-        run: The run to track. A run without an organizer is never amended.
+        run: The run to track, or its link. A run without an organizer is never amended.
         file: Path at which the amendment is saved. If None, the amendment is kept in memory only.
     """
 
-    def __init__(self, run: Run, file: Path | None = None) -> None:
+    def __init__(self, run: Run | JoinLink, file: Path | None = None) -> None:
         self._run = run
         self._file = file
+        self._excluded_bytes = TokenBucket(EXCLUDED_BITS_PER_S, _MAX_FILE_BYTES)
         self._signed = AmendmentUpdate()
         self._random = runtime.rng()
         self._changed = asyncio.Event()
@@ -89,19 +101,39 @@ class AmendmentStore:
                 if is_new := self._changed.is_set():
                     self._changed.clear()
                     changed()
+                    comparisons.create_task(self._compare_with_relays(network, network.addresses))
                 if is_new or runtime.monotonic() >= due_s:
                     due_s = runtime.monotonic() + 2 * COMPARE_S * self._random.random()
                     comparisons.create_task(self.synchronize(network, known(), SPREAD if is_new else 1))
                 await wait_for_event(self._changed, min(FILE_POLL_S, due_s - runtime.monotonic()))
 
-    async def refresh(self, network: Network, count: int = SPREAD) -> bool:
-        """Synchronize with `count` peers and the saved file, and return whether the amendment changed."""
+    async def refresh(self, network: Network, thorough: bool = False) -> bool:
+        """Synchronize with the saved file and a few responsive peers, and return whether the amendment changed.
+
+        If `thorough` is set, this method waits for the answers of up to `CLIENT_ASKS` peers instead.
+        """
         before = self.current
-        await self.synchronize(network, count=count)
+        if self._run.organizer:
+            members = await self._rank_members(network)
+            chosen = members[:CLIENT_ASKS] if thorough else await find_reachable(network, members, SPREAD)
+            await self._compare_with(network, chosen, members)
         self.refreshed = True
         return self.current != before
 
-    async def serve(self, stream: Stream, request: AmendmentRequest) -> None:
+    async def serve_stream(self, stream: IncomingStream) -> None:
+        """Serve a stream on a node that answers only amendment requests.
+
+        Raises:
+            Unreachable: If the other peer disconnects or does not respond.
+        """
+        if (message := await stream.receive(FIRST_MESSAGE_TIMEOUT_S)) is None:
+            return
+        if has_ticket(self._run.secret, stream.peer_id, message.ticket):
+            await self.serve(stream, message.amendment_request)
+        else:
+            await refuse(stream, NO_TICKET)
+
+    async def serve(self, stream: IncomingStream, request: AmendmentRequest) -> None:
         """Answer an amendment request by sending or receiving the newer version.
 
         Raises:
@@ -109,6 +141,8 @@ class AmendmentStore:
         """
         if request.run_id != self._run.run_id:
             await refuse(stream, Refusal("run", f"this peer belongs to run {self._run.run_id}; try another peer"))
+        elif request.version < self.current.version and not self._may_send(stream.peer_id):
+            await refuse(stream, Refusal("busy", "too many excluded peers are asking; retry later"))
         elif request.version < self.current.version:
             await stream.send(Message(amendment_update=self._signed), ANSWER_TIMEOUT_S)
         elif request.version > self.current.version:
@@ -122,19 +156,42 @@ class AmendmentStore:
         """
         if not self._run.organizer:
             return False
+        members = await self._rank_members(network, among)
+        return await self._compare_with(network, members[:count], members)
+
+    def _may_send(self, peer_id: str) -> bool:
+        size_bytes = self._signed.ByteSize()
+        if self.check(peer_id) is None or not self._excluded_bytes.take(size_bytes, runtime.monotonic()):
+            return True
+        self._excluded_bytes.refund(size_bytes)
+        return False
+
+    async def _rank_members(self, network: Network, among: Sequence[Member] = ()) -> list[Member]:
+        """Return the other peers that have a ticket in random order, except that stale and excluded ones come last."""
         self._read_file()
         found = among or await network.members(self._run.run_id)
         # Exclude this peer by address rather than by id, because a client may have the same peer id as the daemon that
         # runs in the same home.
         members = [member for member in found if member.addresses and member.addresses != network.addresses]
-        members = [member for member in members if self._run.check_ticket(member.peer_id, member.ticket) is None]
-        chosen = self._random.sample(members, min(count, len(members)))
-        return any(await asyncio.gather(*(self._compare(network, member) for member in chosen)))
+        members = [member for member in members if has_ticket(self._run.secret, member.peer_id, member.ticket)]
+        self._random.shuffle(members)
+        return sorted(members, key=lambda each: (bool(self.check(each.peer_id)), not is_fresh(each, network.now())))
+
+    async def _compare_with(self, network: Network, chosen: Sequence[Member], members: Sequence[Member]) -> bool:
+        """Synchronize with the chosen members, or with the relays of all members if none of those answers."""
+        if any(await asyncio.gather(*(self._compare(network, member) for member in chosen))):
+            return True
+        return await self._compare_with_relays(network, (address for each in members for address in each.addresses))
+
+    async def _compare_with_relays(self, network: Network, addresses: Iterable[str]) -> bool:
+        relays = dict.fromkeys(relay for _, relay in map(split_relay, addresses) if relay)
+        nodes = [Member(self._run.run_id, "", (relay,), 0, 0, 0.0) for relay in relays]
+        return any(await asyncio.gather(*(self._compare(network, node) for node in nodes[:SPREAD])))
 
     async def _compare(self, network: Network, member: Member) -> bool:
         """Synchronize the amendment with one member, and return whether both peers now have the same version."""
         request = self._request()
-        request.ticket = self._run.ticket(network.peer_id)
+        request.ticket = make_ticket(self._run.secret, network.peer_id)
         with suppress(Unreachable, ProtocolError):
             async with open_request(network, member, request, ANSWER_TIMEOUT_S) as stream:
                 answer = await stream.receive(ANSWER_TIMEOUT_S)

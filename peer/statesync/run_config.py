@@ -24,7 +24,7 @@ from typing import Any, BinaryIO, TypeVar
 
 from peer.errors import ConfigError, ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import require_compatible
-from peer.net.base import IncomingStream, Member, Network, describe_isolation, open_request, refuse
+from peer.net.base import IncomingStream, Member, Network, describe_isolation, find_reachable, open_request, refuse
 from peer.net.join_link import JoinLink
 from peer.net.records.liveness import is_fresh
 from peer.net.tickets import make_ticket
@@ -48,6 +48,9 @@ MAX_POLL_S, QUIET_ATTEMPTS = 10.0, 3
 
 REFUSED_S = 10.0
 """Time after which refusals are final. Until then, a new invitation may still be on its way to the peers."""
+
+PROBES = 4
+"""Number of peers that are dialed at once, because most records may be those of peers that have vanished."""
 
 MIN_TRIES = 8
 """Number of peers that are asked even if `SEARCH_S` has passed, so that a slow peer cannot use up the search."""
@@ -180,8 +183,9 @@ async def _ask_peers(
         members = [each for each in found if each.version.is_compatible]
         runtime.rng().shuffle(members)
         refusals = []
-        # Peers with stale records are probably offline, so they are tried last.
-        for tries, member in enumerate(sorted(members, key=lambda each: not is_fresh(each, network.now())), start=1):
+        members.sort(key=lambda each: not is_fresh(each, network.now()))
+        reachable = await find_reachable(network, members, PROBES)
+        for tries, member in enumerate(sorted(members, key=lambda each: each not in reachable), start=1):
             try:
                 return await ask(member)
             except (ProtocolError, Unreachable) as error:

@@ -168,8 +168,8 @@ async def test_one_connection_is_enough_and_none_is_an_error() -> None:
     hub, served = MemoryHub(), RunConfigServer(RUN)
 
     async def serve(stream: IncomingStream) -> None:
-        message = await stream.receive(20.0)
-        assert message is not None
+        if (message := await stream.receive(20.0)) is None:
+            return
         await served.serve(stream, message.run_request)
 
     ann, ben = MemoryNetwork(hub, "ann"), MemoryNetwork(hub, "ben")

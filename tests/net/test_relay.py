@@ -20,6 +20,7 @@ from peer.net.nat_traversal import HolePunch, NatTraversal, RelayConnection
 from peer.net.relay import RelayServer, seen_address
 from peer.net.tickets import make_ticket
 from peer.net.wire.peer_pb2 import Frame, Invitation, Message
+from peer.run.access import AccessList
 from tests.net.streams import HELLO, S, ask, echo
 
 LARGE = Message(frame=Frame(payload=bytes(range(256)) * 4096))
@@ -293,6 +294,20 @@ async def test_the_relay_of_a_run_serves_only_those_who_have_its_link() -> None:
             await stream.send(HELLO, S)
             assert await stream.receive(S) is not None
             await stream.close()
+
+
+@pytest.mark.slow
+async def test_a_relay_cuts_off_and_refuses_a_peer_that_is_excluded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(nat_traversal, "PUNCH_TIMEOUT_S", 0.0)
+    async with node() as hub, node() as ann, node() as eve, registered(ann, hub) as address:
+        stream = await eve.traversal.dial(address, S)
+        assert await ask(stream) == HELLO
+        hub.relay.check_access = AccessList(is_invitation_only=True).check
+        with pytest.raises(Unreachable):
+            await ask(stream)
+        await stream.close()
+        with pytest.raises(Unreachable, match="personal link"):
+            await eve.traversal.dial(address, S)
 
 
 async def test_a_connection_that_takes_too_long_serves_the_next_call(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -147,6 +147,38 @@ async def test_the_shared_link_is_void_once_the_organizer_restarts_with_invitati
     await swarm.stop()
 
 
+async def test_the_keys_of_a_revoked_link_take_no_slot_of_a_member(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    organizer.require_invitations(swarm.home, swarm.run)
+    ada = swarm.invite("Ada").identity
+    assert ada is not None
+    swarm.join(swarm.organizer, home=swarm.home)
+    await swarm.train(1, swarm.organizer)
+    promise = AmendmentRequest(run_id=swarm.run.run_id, version=2**62)  # of an amendment that never comes
+    for number in range(200):
+        eve = await start_client(swarm.hub, f"eve{number}")
+        stream = await eve.dial(f"{swarm.organizer}:1", 5)
+        await stream.send(Message(amendment_request=promise, ticket=swarm.run.ticket(eve.peer_id)), 5)
+    await asyncio.sleep(1)
+    reasons = await swarm.ask(await start_client(swarm.hub, ada.peer_id), swarm.run.ticket(ada.peer_id))
+    assert set(reasons.values()) == {""}
+    await swarm.stop()
+
+
+async def test_an_invitation_is_not_doubted_because_the_first_requests_fail(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    link = swarm.invite("Ada")
+    swarm.join(swarm.organizer, home=swarm.home)
+    await swarm.train(1, swarm.organizer)
+    swarm.hub.partition([swarm.organizer])
+    ada = swarm.join_with(link)
+    await asyncio.sleep(20)
+    swarm.hub.partition()
+    await swarm.until(lambda: swarm.events(ada, "start"))
+    assert not swarm.events(ada, "pause")
+    await swarm.stop()
+
+
 async def test_a_member_waits_until_a_peer_knows_of_its_invitation(tmp_path: Path) -> None:
     swarm = OrganizedSwarm(tmp_path)
     swarm.join("eve")  # Eve withholds the amendment that excludes her.

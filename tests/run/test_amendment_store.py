@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from peer.errors import ProtocolError
+from peer.errors import ProtocolError, Unreachable
 from peer.lm.manifest import Manifest
 from peer.monitoring.status import read_status
-from peer.net.base import IncomingStream
+from peer.net.base import DIAL_S, IncomingStream, Stream
 from peer.net.grpc_transport import MAX_INCOMING_MESSAGE_BYTES
 from peer.net.identity import Identity, peer_id_of
 from peer.net.memory_network import MemoryHub, MemoryNetwork
@@ -61,8 +61,8 @@ async def serve_list(hub: MemoryHub, name: str, run: Manifest, access: Amendment
 
     async def serve(stream: IncomingStream) -> None:
         message = await stream.receive(ANSWER_TIMEOUT_S)
-        assert message is not None
-        await access.serve(stream, message.amendment_request)
+        if message is not None:
+            await access.serve(stream, message.amendment_request)
 
     network = MemoryNetwork(hub, name)
     await network.start(serve)
@@ -144,6 +144,35 @@ async def test_outdated_peer_receives_the_newer_access_list(tmp_path: Path) -> N
     assert AmendmentStore(run, tmp_path / "list").current == served.current
     own.sign(Amendment(3, AccessList(frozenset({CAT}))), ORGANIZER)
     assert await own.synchronize(network[1]) and served.current == own.current
+
+
+async def test_vanished_members_do_not_delay_a_refresh() -> None:
+    class Joiner(MemoryNetwork):
+        async def dial(self, address: str, timeout_s: float) -> Stream:
+            if address.startswith("gone"):
+                await asyncio.sleep(timeout_s)
+                raise Unreachable("no answer")
+            return await super().dial(address, timeout_s)
+
+    run, hub = organized_run(), MemoryHub()
+    for name in ("ben", *(f"gone{number}" for number in range(24))):
+        await serve_list(hub, name, run, new_list(run, 2))
+    network = Joiner(hub, "ann")
+    await network.start(lambda stream: stream.close())
+    for _ in range(5):
+        async with asyncio.timeout(DIAL_S / 2):
+            assert await AmendmentStore(run).refresh(network)
+
+
+async def test_excluded_peers_cannot_use_up_the_uplink_by_asking_for_the_amendment() -> None:
+    run, hub = organized_run(), MemoryHub()
+    blocked = [peer_id_of(number.to_bytes(4)) for number in range(MAX_BLOCKED)]
+    ben = await serve_list(hub, "ben", run, new_list(run, 2, *blocked))
+    for peer_id in blocked[:20]:
+        asking = AmendmentStore(run)
+        await asking.refresh(await start_client(hub, peer_id))
+    assert 0 < ben.sent_bytes < 3e6  # One answer has 0.4 MB.
+    assert await AmendmentStore(run).refresh(await start_client(hub, "ann"))
 
 
 class MalformedStream:

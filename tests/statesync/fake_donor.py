@@ -83,8 +83,8 @@ class FakeDonor:
 
     async def serve(self, stream: IncomingStream) -> None:
         """Answer a request."""
-        message = await stream.receive(10)
-        assert isinstance(message, Message)
+        if (message := await stream.receive(10)) is None:
+            return
         if message.HasField("summary_request"):
             await self.server.serve_summary(stream)
             return

@@ -41,8 +41,8 @@ async def start_peer(hub: MemoryHub, name: str, link: JoinLink, serve: Serve) ->
 
 def serve_with(server: RunConfigServer) -> Serve:
     async def serve(stream: IncomingStream) -> None:
-        message = await stream.receive(20)
-        assert isinstance(message, Message)
+        if (message := await stream.receive(20)) is None:  # The caller has only checked that this peer is there.
+            return
         await server.serve(stream, message.run_request)
 
     return serve

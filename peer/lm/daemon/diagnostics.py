@@ -31,10 +31,11 @@ from peer.monitoring.status import known_bootstraps, read_status
 from peer.net.base import BootstrapFailure, Network, describe_isolation
 from peer.net.client import ClientOptions, client_session
 from peer.net.dht_time import clock_warning
+from peer.net.identity import Identity
 from peer.net.join_link import JoinLink
 from peer.net.link_scope import Scope, describe_scope, scope_of
 from peer.replica.checkpoints.retention import default_budget
-from peer.run.amendment_store import CLIENT_ASKS, AmendmentStore
+from peer.run.amendment_store import AmendmentStore
 from peer.run.definition import Run
 from peer.run.organizer import own_peer_id
 from peer.statesync.run_config import fetch_run_config
@@ -84,6 +85,8 @@ def diagnose(config: Config, report: Callable[[Finding], None]) -> None:
         report(Finding("swarm", "warning", "skipped (no known peers); run peer doctor LINK, or pass --bootstrap"))
         return
     identity = config.link.identity if config.link else None
+    if identity is None and home.identity_key.exists():  # Relays may refuse a temporary identity.
+        identity = Identity.load(home.path)
     options = ClientOptions(bootstraps, identity=identity, listen=config.listen, port_mapping=config.port_mapping)
     options = replace(options, secret=_find_secret(config))
     if not home.is_running:  # The configured port is available only if the daemon is not running.
@@ -188,7 +191,7 @@ async def check_swarm(network: Network, config: Config, report: Callable[[Findin
     run = (await _find_run(network, config)).with_secret_of(config.link)
     own_id = network.peer_id if config.link and config.link.invitation else own_peer_id(home)
     amendments = AmendmentStore(run)
-    await amendments.refresh(network, CLIENT_ASKS)
+    await amendments.refresh(network, thorough=True)
     known = MemberList(network, run, amendments)
     await known.check_versions(has_checkpoint=any(home.checkpoints.glob("*/*")))
     members = [member for member in known.live if member.peer_id != own_id]
