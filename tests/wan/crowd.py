@@ -6,6 +6,7 @@ They run real DHT nodes. Once FOLDER/crowd.go exists, they publish records as me
 from __future__ import annotations
 
 import asyncio
+import itertools
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -31,10 +32,11 @@ async def main(folder: Path, count: int) -> None:
     (folder / "crowd.ready").touch()
     while not ((folder / "crowd.go").exists() and (found := await node.members(link.run_id))):
         await asyncio.sleep(1)
-    while True:
+    for renewals in itertools.count():
+        latest = max([*found, *await node.members(link.run_id, everyone=True)], key=lambda each: each.round)
         for identity, node in nodes:
             record = replace(
-                found[0],
+                latest,
                 peer_id=identity.peer_id,
                 addresses=(with_key(identity.public_key, f"{local_hosts()[4]}:1"),),
                 expires_s=node.now() + LIFE_S,
@@ -44,7 +46,8 @@ async def main(folder: Path, count: int) -> None:
             relay = replace(record, run_id=RELAYS, expires_s=node.now() + RELAY_LIFE_S)
             stores = [node.publish(sign_record(each, identity)) for each in (record, relay)]
             await asyncio.gather(*stores, asyncio.sleep(LONGEST_INTERVAL_S / count))
-        (folder / "crowd.live").touch()
+        if renewals:  # The other peers have noticed the size of the swarm.
+            (folder / "crowd.live").touch()
 
 
 if __name__ == "__main__":

@@ -144,9 +144,13 @@ class Node:
 
 
 class NatTopology:
-    """Context manager for hosts connected as on the internet. `ip` is the IP version of all hosts."""
+    """Context manager for hosts connected as on the internet. `ip` is the IP version of all hosts.
 
-    def __init__(self, ip: IP = 4) -> None:
+    `public` is the format of the public addresses. p2pd does not pass the default ones on to other nodes.
+    """
+
+    def __init__(self, ip: IP = 4, public: str = "") -> None:
+        self._public = public or _PUBLIC[ip]
         self._ip: IP = ip
         self._attached = 1
         self._nodes: list[Node] = []
@@ -180,7 +184,10 @@ class NatTopology:
         The default route uses `WAN`. `mbit` limits the rate in each direction; None means unlimited.
         """
         self._attached += 1
-        cidr, port = (_PUBLIC if device == WAN else _SECOND)[self._ip].format(self._attached), f"port{self._attached}"
+        cidr, port = (
+            (self._public if device == WAN else _SECOND[self._ip]).format(self._attached),
+            f"port{self._attached}",
+        )
         address, gateway, metric = cidr.partition("/")[0], _GATEWAY[self._ip], 100 if device == WAN else 200
         self._backbone.run(
             f"ip link add {port} type veth peer name {device} netns {node.path}",
