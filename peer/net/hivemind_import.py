@@ -79,6 +79,9 @@ class _Importer(SourceFileLoader):
                 namespace["asyncio"] = _asyncio_with_new_sessions()
                 # `importlib.resources.path` emits a warning in Python 3.11 and 3.12.
                 namespace["path"] = lambda package, name: nullcontext(Path(package.__path__[0], name))
+            case ".dht.traverse":
+                super().exec_module(module)
+                namespace["asyncio"] = _asyncio_with_disposable_tasks()
             case _:
                 super().exec_module(module)
 
@@ -91,6 +94,20 @@ def _asyncio_with_new_sessions() -> SimpleNamespace:
     spawn = functools.partial(asyncio.create_subprocess_exec, start_new_session=True)
     subprocess = SimpleNamespace(**vars(asyncio.subprocess) | {"create_subprocess_exec": spawn})
     return SimpleNamespace(**vars(asyncio) | {"subprocess": subprocess})
+
+
+def _asyncio_with_disposable_tasks() -> SimpleNamespace:
+    """Return a stand-in for `asyncio` whose tasks can be abandoned silently.
+
+    A lookup that is cancelled, because nodes have vanished, leaves dozens of idle tasks to the garbage collector.
+    """
+
+    def create_task(work: Any) -> Any:
+        task: Any = asyncio.create_task(work)
+        task._log_destroy_pending = False
+        return task
+
+    return SimpleNamespace(**vars(asyncio) | {"create_task": create_task})
 
 
 def _redirect_import(name: str, *args: Any, **kwargs: Any) -> ModuleType:

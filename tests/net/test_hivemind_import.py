@@ -40,6 +40,31 @@ print({"torch", "transformers", "numpy", "hivemind"} & set(sys.modules))
     assert run(code) == "True\n[True]\nset()\n"
 
 
+@pytest.mark.slow
+def test_a_cancelled_lookup_prints_nothing() -> None:
+    code = """
+import asyncio, gc
+from peer.net.hivemind_import import import_hivemind
+
+async def main():
+    ids = [import_hivemind("dht.routing").DHTID(1)]
+    lookup = asyncio.create_task(import_hivemind("dht.traverse").traverse_dht(ids, ids, 1, 1, 1, ask_nobody))
+    await asked.wait()
+    lookup.cancel()
+    await asyncio.wait([lookup])
+    del lookup
+    gc.collect()
+
+async def ask_nobody(*_):
+    asked.set()
+    await asyncio.Future()
+
+asked = asyncio.Event()
+asyncio.run(main())
+"""
+    assert run(code) == ""
+
+
 def test_every_module_of_hivemind_reads_the_shared_clock() -> None:
     load_hivemind()
     modules = [module for name, module in sys.modules.items() if name.startswith(PACKAGE)]
