@@ -108,7 +108,7 @@ def command(**flags: Any) -> None:
         from peer.lm.daemon.daemon import main
 
     stop = main(config, printer.json if config.json else printer.event, options_to_remember(config, flags))
-    exit_process(0 if stop.saved and stop.verdict != "unconfirmed" else 1)
+    exit_process(0 if stop.saved and stop.verdict in ("one-model", "unfinished") else 1)
 
 
 # ---------------------------------------------------------------- output
@@ -185,6 +185,7 @@ def describe(record: EventRecord) -> str | None:
         case "stop" if record["reason"] != "error":  # Errors are printed separately when the command exits.
             why = "on request" if record["reason"] == "signal" else record["reason"]
             why += ", without a confirmed model" if record.get("verdict") == "unconfirmed" else ""
+            why += ", with a degraded model" if record.get("verdict") == "degraded" else ""
             return f"stopped ({why}): {record['detail']}"
     return None
 

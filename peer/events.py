@@ -318,7 +318,8 @@ class Alarm(Event):
         "divergence" (the peers' weights are too far apart), "saving" (no checkpoint can be written),
         "slow-device" and "slow-upload" (a slow device or upload limits this peer's contribution), "waiting" (too few
         peers to start), "overfitting" (validation loss rises while training loss falls), "loss-spike" (validation
-        loss has jumped), "distrust" (partners send harmful or invalid deltas), "no-exchanges" (none for several
+        loss has jumped), "loss-explosion" (training loss has more than doubled),
+        "distrust" (partners send harmful or invalid deltas), "no-exchanges" (none for several
         rounds, although other peers are online), "error" (an unexpected exception has ended an exchange or a request),
         "relay" (the public node cannot carry the traffic of peers behind NAT)
         or "bootstrap" (a bootstrap address answers with another identity)
@@ -448,7 +449,8 @@ class Stop(Event):
     detail: explanation
     saved: false if the final checkpoint could not be written
     verdict: "one-model" (most peers were measured to hold this peer's final model), "unconfirmed" (training has ended,
-        but this was not measured) or "unfinished" (the peer has left before the end of the run)
+        but this was not measured), "degraded" (the final model is far worse than an earlier one) or "unfinished"
+        (the peer has left before the end of the run)
     """
 
     kind = "stop"

@@ -233,6 +233,7 @@ class Optimizer(torch.optim.Optimizer):
             return
         stats = replica.end_round()
         self._node.log_round(stats)
+        validator.record_training_loss(stats.loss)
         is_save_due = checkpoints.is_due
         is_measured = False
         if (validator.is_due or (is_save_due and checkpoints.has_skipped_best)) and not replica.clock.has_run_ended:
@@ -265,7 +266,7 @@ class Optimizer(torch.optim.Optimizer):
         peer follows the swarm's model until the other peers have finished too. To leave at once, call `Swarm.close`.
 
         Returns:
-            `Swarm.is_one_model`. If the peers have not ended on one model, a warning also gives the reason.
+            `Swarm.is_one_model`. If it is False after the end of training, a warning also gives the reason.
 
         Raises:
             PeerError: If the peer has failed.

@@ -153,8 +153,9 @@ class Swarm:
     def is_one_model(self) -> bool:
         """Whether training has ended, and this peer's model is that of the swarm.
 
-        It is False while the peer is training, if the peer was stopped, and if the final averaging failed to confirm
-        that the peers have the same model. In the last case, a warning gives the reason.
+        It is False while the peer is training, if the peer was stopped, if the final averaging failed to confirm that
+        the peers have the same model, and if that model is far worse than an earlier one. In the last two cases, a
+        warning gives the reason.
         """
         return self.node.verdict.is_one_model
 

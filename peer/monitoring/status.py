@@ -42,6 +42,8 @@ AVERAGING_STATES = ("training", "finishing")
 OFFLINE_STATES = ("stopped", "finished", "unresponsive", "paused")
 """The states in which the peer is not in contact with other peers."""
 
+DEGRADED = "the final model is far worse than an earlier one. Choose another from: peer status --checkpoints"
+
 UNCONFIRMED = (
     "the run is over, but this peer's model was not confirmed to be the swarm's. Start the peer again while others are "
     "online"
@@ -310,6 +312,8 @@ def _explain_stop(status: Status, stop: EventRecord) -> EventRecord:
         return {"reason": "error", "detail": f"it stopped {stop['detail']}"}
     if stop.get("verdict") == "unconfirmed" and stop["reason"] != "error":
         return {"reason": "error", "detail": UNCONFIRMED}
+    if stop.get("verdict") == "degraded" and stop["reason"] != "error":
+        return {"reason": "error", "detail": DEGRADED}
     if stop["reason"] == "finished" and _has_left_early(status, stop):
         return {"reason": "rounds"}
     return {}

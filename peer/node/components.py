@@ -6,6 +6,7 @@ from peer.averaging.averager import Averager
 from peer.membership.member_list import MemberList
 from peer.node.config import SwarmConfig
 from peer.node.ending import Ending
+from peer.node.final_check import FinalCheck
 from peer.replica.checkpoints.checkpointer import Checkpointer
 from peer.replica.state import size_of
 from peer.replica.validator import Validator
@@ -36,7 +37,11 @@ class Components:
         self.sync = StateSync(members, self.replacer, home, events)
         self.offline_alarm = OfflineModelAlarm(members, replica, events.write)
         self.ending = Ending(
-            members, validator, self.averager, lambda: bool(self.state_server.readers) or self.sync.is_busy
+            members,
+            validator,
+            FinalCheck(validator, self.checkpoints, home),
+            self.averager,
+            lambda: bool(self.state_server.readers) or self.sync.is_busy,
         )
 
 

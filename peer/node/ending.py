@@ -15,9 +15,11 @@ from statistics import median_high, median_low
 from peer.averaging.averager import Averager
 from peer.membership.member_list import MemberList
 from peer.membership.quorum import ABSENCE_S, Presence, Quorum
+from peer.net.records.fingerprint import Fingerprint
 from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Member
 from peer.net.records.summary import MAX_ROUND, StateSummary
+from peer.node.final_check import FinalCheck
 from peer.node.verdict import Outcome, Verdict, has_agreed, judge
 from peer.replica.validator import Validator
 from peer.system import runtime
@@ -48,16 +50,25 @@ class Ending:
     Args:
         members: The member list.
         validator: Holds the replica, and checks that the final averaging has not harmed it.
+        final_check: Checks the quality of the final model.
         averager: The averager, which must be running during `run`.
         is_transferring: Function that returns whether this peer is sending or receiving a state.
     """
 
     def __init__(
-        self, members: MemberList, validator: Validator, averager: Averager, is_transferring: Callable[[], bool]
+        self,
+        members: MemberList,
+        validator: Validator,
+        final_check: FinalCheck,
+        averager: Averager,
+        is_transferring: Callable[[], bool],
     ) -> None:
         self._members = members
         self._validator = validator
         self._replica = validator.replica
+        self._final_check = final_check
+        self._checked: Fingerprint | None = None  # the last final model that has been checked
+        self._defect = ""
         self._averager = averager
         self._is_transferring = is_transferring
         self._quorum = members.quorum  # It stops following the member list once it has confirmed the model.
@@ -71,7 +82,9 @@ class Ending:
         if status.is_final and self._awaits_rollback:
             detail = "the organizer has rolled the run back, but no peer has sent these weights; join again later"
             return Verdict(Outcome.UNCONFIRMED, detail)
-        if status.is_final:
+        if status.is_final and self._defect:
+            return Verdict(Outcome.DEGRADED, f"the final model is degraded: {self._defect}")
+        if status.is_final and self._checked:
             return self._judge()
         if status.is_done:
             detail = "this peer left before the final averaging was complete, so its model may differ from that of the "
@@ -82,13 +95,15 @@ class Ending:
     @property
     def is_confirmed(self) -> bool:
         """Whether other peers have confirmed this peer's model. Peers that appear later no longer change that."""
-        return bool(self._quorum.known) and self.verdict.is_one_model
+        is_final = self._replica.status.is_final and not self._awaits_rollback
+        return is_final and bool(self._quorum.known) and self._judge().is_one_model
 
     async def restore(self) -> None:
-        """Restore the quorum from the checkpoint that the replica has loaded, and with it any confirmation."""
+        """Restore what the verdict depends on from the checkpoint that the replica has loaded, if there is one."""
+        await self._replica.queue.run(self._validator.set_baseline)
         if saved := self._replica.state.extra.get(QUORUM_KEY):
             self._quorum = self._members.quorum = Quorum.from_state_dict(saved)
-        await self.recognize_final_model()
+        await self.recognize_final_model(is_restored=True)
 
     def observe_members(self) -> None:
         """Update the quorum from the member list."""
@@ -96,13 +111,14 @@ class Ending:
         if not self.is_confirmed:
             self._quorum = self._members.quorum
 
-    async def recognize_final_model(self) -> None:
+    async def recognize_final_model(self, is_restored: bool = False) -> None:
         """Make the weights final if they are those of a finished run that the quorum has already confirmed."""
         replica = self._replica
         if replica.status.has_run_ended and replica.status.weights == "trained" and not self._awaits_rollback:
             await replica.queue.run(lambda _: replica.measure_fingerprint())
             if replica.summary.fingerprint and self._judge().is_one_model:
                 await replica.queue.run(lambda _: replica.finalize())
+                await self._check_model(is_restored)
 
     async def run(self) -> None:
         """Run the final averaging, and log the verdict.
@@ -116,9 +132,23 @@ class Ending:
                 await self._average()
             if replica.status.is_final:
                 await self._collect_votes()
-        if replica.status.is_final and (self._quorum.known or self._quorum.absent):
-            verdict = self.verdict
+        verdict = self.verdict
+        if replica.status.is_final and (self._quorum.known or self._quorum.absent or not verdict.is_one_model):
             logger.log(logging.INFO if verdict.is_one_model else logging.WARNING, "%s", verdict.detail)
+
+    async def _check_model(self, is_restored: bool = False) -> None:
+        """Check the quality of the final model, unless that has been done."""
+
+        def is_due() -> bool:
+            return self._replica.status.is_final and self._replica.summary.fingerprint != self._checked
+
+        def check(cancelled: Callable[[], bool]) -> None:
+            if is_due():
+                self._defect = self._final_check.find_defect(cancelled, is_restored)
+                self._checked = None if cancelled() else self._replica.summary.fingerprint
+
+        if is_due():
+            await self._replica.queue.run(check)
 
     async def _average(self) -> None:
         """Let the averager work until the peers agree or the deadline has passed, and then make the weights final."""
@@ -139,6 +169,7 @@ class Ending:
         await self._members.refresh(voters=True)
         if await self._members.refresh_amendment():  # This also tells the others of this peer's amendment.
             return
+        self._checked = None
         before = None
         if self._find_online():
             self._announce()
@@ -173,6 +204,7 @@ class Ending:
         began_s = active_s = runtime.monotonic()
         while replica.status.is_final:
             await self._compare_records()
+            await self._check_model()
             training = [each for each in self._find_partners() if not each.summary.is_done]
             if not self.is_confirmed and self._record_progress(training, MAX_ROUND):
                 await replica.queue.run(lambda _: replica.reopen())  # A partner has returned just too late.

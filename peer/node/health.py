@@ -116,7 +116,9 @@ class HealthMonitor:
                 readers=len(set(components.state_server.readers)),
                 served_bytes=components.state_server.served_bytes,
                 auxiliaries=0 if phase is Phase.STARTING else len(self._members.auxiliaries),
-                is_one_model=phase is Phase.SERVING and components.ending.is_confirmed,
+                is_one_model=phase is Phase.SERVING
+                and components.ending.is_confirmed
+                and components.ending.verdict.is_one_model,
             )
         self._since_logged_s += interval_s
         if activity != self._logged or self._since_logged_s >= REPEAT_S:

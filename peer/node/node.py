@@ -276,17 +276,11 @@ class Node:
     async def _finish(self) -> None:
         """Run the final averaging, and then check whether the organizer has extended the run or rolled it back."""
         parts = self._parts
-
-        def validate(cancelled: Callable[[], bool]) -> None:
-            if parts.replica.status.is_final and parts.validator.validate(cancelled=cancelled):
-                parts.checkpoints.keep_if_best(parts.replica.state, force=True)
-
         self._enter(Phase.FINISHING)
         parts.sync.retry_donors()
         await parts.ending.run()
         await self.members.refresh_amendment()
         self._apply_amendment()
-        await parts.replica.queue.run(validate)
 
     async def _serve(self) -> None:
         """Serve the final model until the run is extended or rolled back."""

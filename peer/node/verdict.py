@@ -33,6 +33,9 @@ class Outcome(StrEnum):
     UNCONFIRMED = "unconfirmed"
     """Training has ended, but this peer's model may not be that of the swarm."""
 
+    DEGRADED = "degraded"
+    """The final model is far worse than an earlier one."""
+
     UNFINISHED = "unfinished"
     """The peer has left before the end of the run."""
 

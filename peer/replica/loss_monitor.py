@@ -1,9 +1,12 @@
-"""Raise alarms when the validation loss rises above its best value."""
+"""Raise alarms when the validation loss rises above its best value, or when the training loss explodes."""
 
 from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Iterable
+from itertools import pairwise
+from statistics import fmean, median
 
 from peer.net.records.validation import TOLERANCE, Validation, with_margin
 
@@ -13,6 +16,47 @@ SPIKE = 0.2
 The baseline for the increase is the lower of the previous two measurements. If the training loss is at or above the
 best validation loss, the best validation loss is used as the baseline instead.
 """
+
+MIN_ROUNDS, MAX_ROUNDS = 4, 50
+"""Number of rounds from which the usual training loss and its noise are estimated."""
+
+NOISE_FACTOR = 8.0
+"""A training loss is excessive if it has doubled, plus this multiple of its mean change from round to round."""
+
+EXCESSIVE_ROUNDS = 2
+"""Number of consecutive rounds with an excessive training loss that count as an explosion."""
+
+
+class TrainingMonitor:
+    """Detects an exploding training loss. The loss may be noisy, negative or close to zero.
+
+    Attributes:
+        usual: The mean losses of recent rounds, up to the last one that was not excessive.
+        excessive: The losses since then.
+    """
+
+    def __init__(self, usual: Iterable[float] = (), excessive: Iterable[float] = ()) -> None:
+        self.usual = deque(usual, maxlen=MAX_ROUNDS)
+        self.excessive = deque(excessive, maxlen=EXCESSIVE_ROUNDS)
+
+    @property
+    def has_exploded(self) -> bool:
+        """Whether the loss is still far above its usual level."""
+        return len(self.excessive) == EXCESSIVE_ROUNDS
+
+    def add(self, loss: float) -> None:
+        """Record the mean loss of a round. A loss that is not finite is ignored."""
+        if not math.isfinite(loss):
+            return
+        if len(self.usual) >= MIN_ROUNDS:
+            noise = fmean(abs(after - before) for before, after in pairwise(self.usual))
+            if loss > with_margin(median(self.usual), 1.0) + NOISE_FACTOR * noise:
+                self.excessive.append(loss)
+                return
+        if not self.has_exploded:
+            self.usual.extend(self.excessive)  # A single spike is part of the noise.
+        self.usual.append(loss)
+        self.excessive.clear()
 
 
 class ValidationMonitor:

@@ -6,8 +6,10 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import asdict
 from numbers import Real
 from pathlib import Path
+from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -17,7 +19,7 @@ from torch import Tensor, nn
 from peer.errors import Cancelled, ConfigError, OutOfMemory
 from peer.events import Alarm, Evaluation, Event
 from peer.net.records.validation import TOLERANCE, Validation, with_margin
-from peer.replica.loss_monitor import ValidationMonitor
+from peer.replica.loss_monitor import TrainingMonitor, ValidationMonitor
 from peer.replica.state import Tensors, can_overwrite, copy_tensors, is_out_of_memory
 from peer.replica.temporary_copy import temporary_copy
 from peer.system.profiling import profiled
@@ -28,6 +30,9 @@ if TYPE_CHECKING:
 
 VALIDATION_SHARE = 0.02
 """Maximum fraction of training time spent on periodic validation."""
+
+LOSSES_KEY = "peer.losses"
+"""Key in `State.extra` of the losses against which the final model is checked."""
 
 EvalFn = Callable[[], float | Tensor | Iterable[float | Tensor]]
 """A function that returns the model's loss or yields one loss per batch.
@@ -64,6 +69,7 @@ class Validator:
         folder: Where copies of the weights are stored if CPU memory is scarce (see `temporary_copy`).
 
     Attributes:
+        initial: The validation loss of the untrained model, if it has been measured.
         epoch: Function that returns the number of completed passes over the data, used for logging.
         private_eval_fn: Like `eval_fn`, but on data that other peers cannot know. It defaults to `eval_fn`.
         default_dataset: Dataset identifier used if `eval_fn` has no ``dataset`` attribute.
@@ -92,6 +98,11 @@ class Validator:
         self._alarms = frozenset[str]()
         self._took_s = 0.0
         self._ended_s = self._now()
+        self.initial: Validation | None = None
+        self._training = TrainingMonitor()
+        self._training_series = self._series
+        self._has_reported_explosion = False
+        replica.state_hooks.append(self._collect_losses)
 
     @property
     def dataset(self) -> str:
@@ -235,6 +246,47 @@ class Validator:
         for what in sorted(self._alarms - self.monitor.alarms):
             self._log(Alarm(what, False, f"the {what} alarm has been cleared; validation loss is {loss:.3f}", loss))
         self._alarms = self.monitor.alarms
+
+    @property
+    def has_exploded(self) -> bool:
+        """Whether the training loss of the present model has exploded, and has not recovered."""
+        return self._training.has_exploded and self._training_series == self._series
+
+    def record_training_loss(self, loss: float) -> None:
+        """Record the mean training loss of a round, and log an alarm if it explodes or recovers."""
+        if self._training_series != self._series:
+            self._training_series = self._series
+            self._training = TrainingMonitor()
+        self._training.add(loss)
+        if self.has_exploded == self._has_reported_explosion:
+            return
+        self._has_reported_explosion = self.has_exploded
+        detail = f"the loss-explosion alarm has been cleared; training loss is {loss:.3f}"
+        if self.has_exploded:
+            usual = median(self._training.usual)
+            detail = f"training loss has exploded from {usual:.3f} to {loss:.4g}: {_ADVICE['loss-spike']}"
+        self._log(Alarm("loss-explosion", self.has_exploded, detail, loss))
+
+    def set_baseline(self, cancelled: Callable[[], bool] = bool) -> None:
+        """Measure the untrained model, or restore the earlier losses from the checkpoint that has been loaded."""
+        if saved := self.replica.state.extra.get(LOSSES_KEY):
+            self.initial = saved["initial"] and Validation(**saved["initial"])
+            self._training = TrainingMonitor(*saved["training"])
+            self._training_series = self._series
+        elif self.replica.weights_status == "initial" and (dataset := self.dataset):
+            with suppress(Cancelled, OutOfMemory):
+                loss = self._mean_loss(self.eval_fn, {}, cancelled)
+                self.initial = Validation(loss, 0, dataset) if loss is not None and math.isfinite(loss) else None
+
+    def _collect_losses(self) -> dict[str, Any]:
+        # Normal training losses are not saved, because a script may be restarted with other data.
+        training = [list(self._training.usual), list(self._training.excessive)] if self.has_exploded else []
+        return {LOSSES_KEY: {"initial": self.initial and asdict(self.initial), "training": training}}
+
+    @property
+    def _series(self) -> tuple[int, int]:
+        """Training losses are comparable until the model is replaced or the data changes."""
+        return self.replica.revision, self.replica.state.shard
 
 
 @contextmanager

@@ -1,11 +1,14 @@
-"""A rising validation loss is called overfitting only if the training loss falls."""
+"""Overfitting and exploding losses raise alarms, and noise does not."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
 
 import pytest
 
 from peer.net.records.validation import Validation
-from peer.replica.loss_monitor import ValidationMonitor
+from peer.replica.loss_monitor import TrainingMonitor, ValidationMonitor
 
 
 @pytest.mark.parametrize(("training_change", "alarms"), [(-0.02, {"overfitting"}), (0.02, set())])
@@ -21,3 +24,35 @@ def test_a_lucky_training_loss_is_not_overfitting() -> None:
     for round, (loss, training_loss) in enumerate([(2.36, 2.35), (2.38, 2.53), (2.39, 2.41), (2.49, 2.33)]):
         monitor.add(Validation(loss, round, "data"), training_loss)
     assert not monitor.alarms
+
+
+Curve = Callable[[int, Random], float]
+
+HEALTHY: dict[str, Curve] = {
+    "language model": lambda round, rng: 3 + 8 / (1 + round) + rng.gauss(0, 0.1),
+    "larger steps in a grown swarm": lambda round, _: 3.0 if round < 50 else 4.5,
+    "policy loss": lambda round, rng: rng.gauss(0, 0.1) if round > 20 else 0.0,
+    "noise around zero": lambda _, rng: rng.gauss(0, 50),
+    "negative return": lambda round, rng: rng.gauss(-100 - round, 30),
+    "growing value loss": lambda round, rng: (1 + round) * rng.uniform(0.5, 1.5),
+    "bad batches": lambda round, _: 900.0 if round % 30 == 29 else 3.0,
+}
+EXPLODING: dict[str, Curve] = {
+    "at once": lambda round, _: 3.0 if round < 5 else 900.0,
+    "back to guessing": lambda round, rng: rng.gauss(3 if round < 60 else 10, 0.1),
+    "slowly": lambda round, _: 3 * 1.05 ** max(0, round - 20),
+    "from the start": lambda round, _: 1.5**round,
+    "from below zero": lambda round, rng: rng.gauss(-5 if round < 30 else 100, 1),
+}
+
+
+@pytest.mark.parametrize("name", [*HEALTHY, *EXPLODING])
+def test_only_an_exploding_training_loss_raises_the_alarm(name: str) -> None:
+    for rng in map(Random, range(10)):
+        monitor = TrainingMonitor()
+        for round in range(100):
+            monitor.add((HEALTHY | EXPLODING)[name](round, rng))
+            assert name in EXPLODING or not monitor.has_exploded
+        assert monitor.has_exploded == (name in EXPLODING)
+        monitor.add(-5.0)
+        assert not monitor.has_exploded

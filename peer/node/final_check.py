@@ -1,0 +1,66 @@
+"""Checks the quality of a final model, because peers can also agree on a model that training has ruined."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from peer.net.records.summary import CLEAR_MARGIN
+from peer.net.records.validation import Validation, with_margin
+from peer.replica.checkpoints import checkpoint_list, retention
+from peer.replica.checkpoints.checkpointer import Checkpointer
+from peer.replica.loss_monitor import SPIKE
+from peer.replica.validator import Validator
+from peer.system.home import Home
+
+
+class FinalCheck:
+    """Compares the final model with the best checkpoint and with the untrained model, on the training thread."""
+
+    def __init__(self, validator: Validator, checkpoints: Checkpointer, home: Home) -> None:
+        self._validator = validator
+        self._replica = validator.replica
+        self._checkpoints = checkpoints
+        self._home = home
+
+    def find_defect(self, cancelled: Callable[[], bool], is_restored: bool) -> str:
+        """Return what is wrong with the model and what to use instead, or an empty string.
+
+        Args:
+            cancelled: See `Validator.measure`.
+            is_restored: Whether the model comes from a checkpoint, which may already hold its validation loss.
+        """
+        if not (is_restored and self._validation) and self._validator.validate(cancelled=cancelled):
+            self._checkpoints.keep_if_best(self._replica.state, force=True)
+        advice = f"Choose an earlier checkpoint from: peer status --checkpoints{self._home.option}"
+        if (final := self._validation) is None:
+            return f"its training loss has exploded. {advice}" if self._validator.has_exploded else ""
+        initial = self._validator.initial
+        is_ruined = _is_worse(final, initial, CLEAR_MARGIN)
+        problem = f"its validation loss is {final.loss:.3f}"
+        if initial and is_ruined:
+            problem += f", against {initial.loss:.3f} before training"
+        best = self._find_best(final.dataset)
+        if best and best.validation and _is_worse(final, best.validation, CLEAR_MARGIN if is_ruined else SPIKE):
+            # With non_iid, a model that has seen less of the other peers' data may fit this peer's data far better.
+            is_ruined |= not self._replica.run.exchange.non_iid
+            advice = (
+                f"Checkpoint 'best' (round {best.round}) has {best.validation.loss:.3f}; export it with: peer export "
+                f"OUT --checkpoint best{self._home.option} (in Python, load '{best.path / checkpoint_list.WEIGHTS}')"
+            )
+        else:
+            advice = "No checkpoint is much better; check the data and the learning rate, and start a new run"
+        return f"{problem}. {advice}" if is_ruined else ""
+
+    @property
+    def _validation(self) -> Validation | None:
+        state = self._replica.state
+        return state.validation if state.validation and state.validation.round == state.round else None
+
+    def _find_best(self, dataset: str) -> checkpoint_list.CheckpointEntry | None:
+        self._checkpoints.flush()
+        entries = checkpoint_list.managed_entries(self._home.path, self._replica.run.run_id)
+        return retention.best_by_series(entries).get((dataset, self._replica.state.generation))
+
+
+def _is_worse(one: Validation, other: Validation | None, margin: float) -> bool:
+    return other is not None and one.dataset == other.dataset and one.loss > with_margin(other.loss, margin)
