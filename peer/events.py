@@ -298,6 +298,7 @@ class Activity(Event):
     served_bytes: bytes sent in downloads of this peer's state that have ended since the daemon started
     auxiliaries: number of live auxiliary peers, which `peers` does not include
     is_one_model: whether the peer serves a final model that most peers were measured to hold
+    final_averaging: its progress and the time left in words, updated every minute, or an empty string
     """
 
     kind = "activity"
@@ -308,6 +309,7 @@ class Activity(Event):
     served_bytes: int = 0
     auxiliaries: int = 0
     is_one_model: bool = False
+    final_averaging: str = ""
 
 
 @dataclass(frozen=True)

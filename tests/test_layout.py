@@ -53,6 +53,7 @@ PURE_MODULES = [
     "peer.net.records",
     "peer.net.tickets",
     "peer.net.version",
+    "peer.node.convergence",
     "peer.node.verdict",
     "peer.replica.checkpoints.retention",
     "peer.replica.loss_monitor",

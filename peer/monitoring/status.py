@@ -175,6 +175,7 @@ class Status:
     is_one_model: bool = False
     state_syncs: int = 0
     downloaded: float | None = None
+    final_averaging: str = ""
     readers: int = 0
     served_bytes: int = 0
 
@@ -263,6 +264,7 @@ def update(status: Status, record: EventRecord) -> Status:
         case "activity":
             _set_activity(status, record["phase"], record["peers"], record["time"])
             status.downloaded = record["downloaded"]
+            status.final_averaging = record.get("final_averaging", "")
             status.readers = record["readers"]
             status.auxiliaries = record.get("auxiliaries", 0)
             status.served_bytes = record["served_bytes"]
@@ -412,6 +414,7 @@ def assess(status: Status, now_s: float) -> Status:
         status.peers = 0
         status.readers = 0
         status.downloaded = None
+        status.final_averaging = ""
     return status
 
 

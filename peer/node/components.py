@@ -41,7 +41,8 @@ class Components:
             validator,
             FinalCheck(validator, self.checkpoints, home),
             self.averager,
-            lambda: bool(self.state_server.readers) or self.sync.is_busy,
+            self.state_server,
+            self.sync,
         )
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
 from statistics import median_high, median_low
 
@@ -19,21 +20,28 @@ from peer.net.records.fingerprint import Fingerprint
 from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Member
 from peer.net.records.summary import MAX_ROUND, StateSummary
+from peer.node.convergence import Convergence
 from peer.node.final_check import FinalCheck
-from peer.node.verdict import Outcome, Verdict, has_agreed, judge
+from peer.node.verdict import TARGET_DISTANCE, Outcome, Verdict, has_agreed, judge
+from peer.replica.state import size_of
 from peer.replica.validator import Validator
+from peer.statesync.server import StateServer
+from peer.statesync.sync import StateSync
 from peer.system import runtime
 from peer.system.progress import activity
-from peer.system.units import duration
+from peer.system.units import counted, duration
 
 MIN_PATIENCE_S, MAX_PATIENCE_S = 30.0, 300.0
 """Bounds on the wait for peers that have not finished, which is otherwise `max_lag` rounds."""
 
-SWEEPS = 24
-"""Number of sweeps for which the deadline leaves time. A sweep reduces the distance between peers by about a third."""
+SWEEPS, MAX_SWEEPS_S = 8, 2 * 3600.0
+"""Number of sweeps without progress after which the final averaging gives up, and an upper bound on their time."""
 
-MAX_TRANSFER_S = 3600.0
-"""Upper bound on the time for these sweeps, and on the wait for downloads of the final model."""
+MIN_SERVING_S, SERVING_BITS_PER_S = 3600.0, 1e6
+"""A peer stays for downloads of its final model for at most this time, plus the time for the model at this rate."""
+
+REPORT_S = 60.0
+"""Interval at which the progress is logged."""
 
 MIN_INTERVAL_S, MAX_INTERVAL_S = 0.5, 10.0
 """Bounds on the time between two measurements, which is otherwise a quarter of a round."""
@@ -52,7 +60,11 @@ class Ending:
         validator: Holds the replica, and checks that the final averaging has not harmed it.
         final_check: Checks the quality of the final model.
         averager: The averager, which must be running during `run`.
-        is_transferring: Function that returns whether this peer is sending or receiving a state.
+        server: Serves this peer's state.
+        sync: Downloads the state of other peers.
+
+    Attributes:
+        progress: What the final averaging was waiting for at the last report, or an empty string.
     """
 
     def __init__(
@@ -61,7 +73,8 @@ class Ending:
         validator: Validator,
         final_check: FinalCheck,
         averager: Averager,
-        is_transferring: Callable[[], bool],
+        server: StateServer,
+        sync: StateSync,
     ) -> None:
         self._members = members
         self._validator = validator
@@ -70,7 +83,11 @@ class Ending:
         self._checked: Fingerprint | None = None  # the last final model that has been checked
         self._defect = ""
         self._averager = averager
-        self._is_transferring = is_transferring
+        self._server = server
+        self._sync = sync
+        self._read_s: dict[str, float] = {}  # when each recent reader was last seen downloading
+        self.progress = ""
+        self._reported_s = 0.0
         self._quorum = members.quorum  # It stops following the member list once it has confirmed the model.
         self._reached: dict[tuple[str, int], int] = {}  # the highest round of each partner in each generation
         self._replica.state_hooks.append(lambda: {QUORUM_KEY: self._quorum.state_dict()})
@@ -106,7 +123,10 @@ class Ending:
         await self.recognize_final_model(is_restored=True)
 
     def observe_members(self) -> None:
-        """Update the quorum from the member list."""
+        """Update the quorum from the member list, and note who is downloading."""
+        now_s = runtime.monotonic()
+        self._read_s = {name: at_s for name, at_s in self._read_s.items() if now_s < at_s + self._waiting_s}
+        self._read_s |= dict.fromkeys(self._server.readers, now_s)
         self._members.quorum = self._members.quorum.without(lambda _, summary: self._is_superseded(summary))
         if not self.is_confirmed:
             self._quorum = self._members.quorum
@@ -127,7 +147,9 @@ class Ending:
         a partner resumes training before the model is confirmed.
         """
         replica = self._replica
-        with activity("running the final averaging"):
+        self.progress = ""
+        self._reported_s = runtime.monotonic() - REPORT_S + 2 * MAX_INTERVAL_S  # The first report comes early.
+        with activity(lambda: f"final averaging: {self.progress or 'measuring the model'}"):
             if not replica.status.is_final:
                 await self._average()
             if replica.status.is_final:
@@ -179,6 +201,7 @@ class Ending:
             logger.info("the other peers are offline; waiting up to %s for them", duration(waiting_s))
         self._averager.trust.forgive(replica.status.step)
         began_s = progress_s = runtime.monotonic()
+        convergence = Convergence()
         first_round = replica.status.round
         while is_current():
             self._averager.matchmaker.retry_partners()
@@ -191,8 +214,11 @@ class Ending:
                 await self._follow_round(partners, max_round)
             if has_agreed(self._quorum, replica.summary, replica.status.origin) and not self._awaits_rollback:
                 break
-            if runtime.monotonic() >= progress_s + self._patience_s + self._absence_s:
+            if self._record_distance(convergence, partners):
+                progress_s = runtime.monotonic()
+            if (left_s := progress_s + self._patience_s + self._absence_s - runtime.monotonic()) <= 0:
                 break
+            self._report(self._describe(convergence, partners, left_s))
             await asyncio.sleep(self._interval_s)
         # Other peers count a final model as a vote, so it must not be taken back for an amendment that they know of.
         if not await self._members.refresh_amendment():
@@ -201,7 +227,8 @@ class Ending:
     async def _collect_votes(self) -> None:
         """Stay until the peers that are online hold this model too, or have stopped making progress toward it."""
         replica = self._replica
-        began_s = active_s = runtime.monotonic()
+        active_s = runtime.monotonic()
+        limit_s = active_s + MIN_SERVING_S + 8 * size_of(replica.state.model_tensors) / SERVING_BITS_PER_S
         while replica.status.is_final:
             await self._compare_records()
             await self._check_model()
@@ -210,12 +237,20 @@ class Ending:
                 await replica.queue.run(lambda _: replica.reopen())  # A partner has returned just too late.
                 return
             now_s = runtime.monotonic()
-            if self._is_transferring():
-                active_s = min(now_s, began_s + MAX_TRANSFER_S)
-            # Until then, a vote may be missing only because this peer has not read the latest record yet.
-            deadline_s = active_s + 2 * self._members.record_age_s + self._interval_s + self._absence_s
-            if not self._has_pending_peers() or now_s >= deadline_s:
+            readers = len(set(self._server.readers))
+            if readers or self._sync.is_busy:
+                active_s = min(now_s, limit_s)
+            # A peer measures its model before it votes, and its record takes time to arrive.
+            voting_s = max(self._waiting_s, 2 * self._members.record_age_s) + self._interval_s
+            left_s = active_s + voting_s + self._absence_s - now_s
+            if not (readers or self._has_pending_peers()) or left_s <= 0:
                 return
+            if readers:
+                self._report(f"sending the final model to {counted(readers, 'peer')} (press Ctrl-C to leave now)")
+            elif self._sync.is_busy:
+                self._report("downloading the model of the other peers")
+            else:
+                self._report(f"waiting up to {duration(left_s)} for the other peers to confirm the model")
             await asyncio.sleep(self._interval_s)
 
     async def _compare_records(self) -> None:
@@ -240,6 +275,23 @@ class Ending:
         names = self._members.amendment.access.invited
         return judge(self._quorum, self._replica.summary, self._replica.status.origin, names)
 
+    def _describe(self, convergence: Convergence, partners: list[Member], left_s: float) -> str:
+        """Return what the final averaging is waiting for, given the time until its deadline."""
+        if training := [each for each in partners if not each.summary.is_done]:
+            round = min(each.round for each in training)
+            return f"waiting for {counted(len(training), 'peer')} to finish training; the last is at round {round}"
+        if not (partners and TARGET_DISTANCE < convergence.distance < math.inf):
+            return f"waiting up to {duration(left_s)} for the remaining peers"
+        needed_s = convergence.estimate_left_s(runtime.monotonic(), self._sweep_s)
+        apart = f"the weights differ by {convergence.distance:.1%} (target: {TARGET_DISTANCE:.1%})"
+        return f"{apart}; about {duration(needed_s)} left"
+
+    def _report(self, progress: str) -> None:
+        if runtime.monotonic() >= self._reported_s + REPORT_S:
+            self._reported_s = runtime.monotonic()
+            self.progress = progress
+            logger.info("final averaging: %s", progress)
+
     def _announce(self) -> None:
         if self._replica.status.has_run_ended:
             logger.info("all rounds are done; running the final averaging")
@@ -255,9 +307,20 @@ class Ending:
         replica = self._replica
         if not replica.run.exchange.per_round:
             return 0.0
-        waiting_s = min(max(replica.limits.max_lag * replica.status.round_s, MIN_PATIENCE_S), MAX_PATIENCE_S)
-        averaging_s = min(SWEEPS * self._averager.pacer.sweep_s, MAX_TRANSFER_S)
-        return waiting_s + (averaging_s if self._find_online() else 0.0)
+        if not self._find_online():
+            return self._waiting_s
+        return max(self._waiting_s, 2 * replica.status.round_s) + min(SWEEPS * self._sweep_s, MAX_SWEEPS_S)
+
+    @property
+    def _waiting_s(self) -> float:
+        lag_s = self._replica.limits.max_lag * self._replica.status.round_s
+        return min(max(lag_s, MIN_PATIENCE_S), MAX_PATIENCE_S)
+
+    @property
+    def _sweep_s(self) -> float:
+        """The time for a sweep. A peer with a fast connection cannot average faster than its partners."""
+        claims = [each.claims.sweep_s or 0.0 for each in self._find_partners()]
+        return max(self._averager.pacer.sweep_s, median_low(claims or [0.0]))
 
     @property
     def _absence_s(self) -> float:
@@ -289,8 +352,18 @@ class Ending:
         self._reached |= advanced
         return bool(advanced)
 
+    def _record_distance(self, convergence: Convergence, partners: list[Member]) -> bool:
+        """Return whether most partners have come closer."""
+        own = self._replica.summary
+        origin = self._replica.status.origin
+        distance = median_high([own.distance(each.summary, origin) for each in partners] or [math.inf])
+        return distance < math.inf and convergence.add(distance, runtime.monotonic())
+
     def _has_pending_peers(self) -> bool:
-        """Return whether a peer that is online has yet to end on this model, or the verdict awaits a silent one."""
+        """Return whether another peer has yet to end on this model, or the verdict awaits a silent one."""
+        # A joiner has no record while it measures what it has downloaded, and may then need the final weights.
+        if self._read_s.keys() - self._members.quorum.known.keys() - {each.peer_id for each in self._members.live}:
+            return True
         own = self._replica.summary
         origin = self._replica.status.origin
         others = [each.summary for each in self._find_online()]

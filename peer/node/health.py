@@ -116,6 +116,7 @@ class HealthMonitor:
                 readers=len(set(components.state_server.readers)),
                 served_bytes=components.state_server.served_bytes,
                 auxiliaries=0 if phase is Phase.STARTING else len(self._members.auxiliaries),
+                final_averaging=components.ending.progress if phase is Phase.FINISHING else "",
                 is_one_model=phase is Phase.SERVING
                 and components.ending.is_confirmed
                 and components.ending.verdict.is_one_model,

@@ -407,6 +407,12 @@ def test_a_stop_without_a_final_checkpoint_is_shown_as_an_error(home: Home) -> N
     assert "error: it stopped at round 9, which could not be saved" in rows(home)["now"]
 
 
+def test_the_progress_of_the_final_averaging_is_shown_while_it_runs(home: Home) -> None:
+    with daemon(home, START, ROUND, events.Activity("finishing", 2, final_averaging="about 5 min left")):
+        assert rows(home)["finishing"] == "about 5 min left"
+    assert "finishing" not in rows(home)
+
+
 def test_a_stop_without_a_confirmed_model_is_shown_as_an_error(home: Home) -> None:
     write_log(home, START, ROUND, SAVED, events.Stop(9, "finished", "at round 9", verdict="unconfirmed"))
     assert f"error: {UNCONFIRMED}" in rows(home)["now"]

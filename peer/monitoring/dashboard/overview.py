@@ -112,6 +112,8 @@ def lines(status: Status) -> list[tuple[str, str]]:
     rows = [("now", " ".join(describe_activity(status))), ("run", f"{status.name} {status.run_id}")]
     if status.downloaded is not None:
         rows.append(("download", f"{status.downloaded:.0%} of the state has arrived"))
+    if status.final_averaging:
+        rows.append(("finishing", status.final_averaging))
     if status.readers:
         rows.append(("serving", f"sending the state to {counted(status.readers, 'peer')}"))
     if status.started:
