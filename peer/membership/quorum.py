@@ -151,10 +151,10 @@ class Quorum:
         """Return the ids of the voters for whose current summaries `holds` is true."""
         return {name for name, each in self.known.items() if each.is_current and holds(each.summary)}
 
-    def count(self, holders: Collection[str], own: bool | None) -> Vote:
-        """Return whether `holders` are a majority. `own` is this peer's ballot, or None to count only the others."""
+    def count(self, holders: Collection[str]) -> Vote:
+        """Return whether `holders` are a majority together with this peer."""
         ballots = {name: name in holders or (False if each.is_current else None) for name, each in self.known.items()}
-        return count_votes(ballots if own is None else {**ballots, "": own}, self.size)
+        return count_votes({**ballots, "": True}, self.size)
 
     def observe(self, records: Iterable[Member], now_s: float, size: float = 0, is_complete: bool = True) -> Quorum:
         """Return the quorum after reading records.

@@ -66,7 +66,7 @@ def has_agreed(quorum: Quorum, own: StateSummary, origin: Projection) -> bool:
     close = quorum.find_holders(is_close)
     is_unanimous = close.issuperset(quorum.select(Presence.ONLINE))
     has_given_up = any(quorum.known[name].summary.is_final for name in close)
-    return quorum.count(close, own=True).is_majority and not quorum.is_cut_off and (is_unanimous or has_given_up)
+    return quorum.count(close).is_majority and not quorum.is_cut_off and (is_unanimous or has_given_up)
 
 
 def judge(quorum: Quorum, own: StateSummary, origin: Projection, names: Mapping[str, str]) -> Verdict:
@@ -87,7 +87,7 @@ def judge(quorum: Quorum, own: StateSummary, origin: Projection, names: Mapping[
         return Verdict(Outcome.UNCONFIRMED, detail)
     voters = {name: each.summary for name, each in quorum.known.items()}
     same = quorum.find_holders(lambda each: each.is_final and own.has_same_model(each, origin))
-    vote = quorum.count(same, own=True)
+    vote = quorum.count(same)
     if not vote.is_majority:
         why = _explain(own, {name: each for name, each in voters.items() if name not in same}, origin, names)
         return Verdict(Outcome.UNCONFIRMED, f"the peers did not end on one model: {vote.reason}; {why}")

@@ -77,7 +77,7 @@ def test_only_the_side_of_the_public_node_forgets_the_other(members: int, side: 
             quorum = quorum.count_absence(100.0) if reaches_node else quorum
         stayed = set(map(str, range(1, side)))
         assert quorum.is_cut_off != reaches_node
-        assert (stayed >= set(quorum.known) and quorum.count(stayed, own=True).is_majority) == reaches_node
+        assert (stayed >= set(quorum.known) and quorum.count(stayed).is_majority) == reaches_node
 
 
 def test_those_who_are_gone_do_not_displace_those_who_are_online() -> None:
@@ -107,7 +107,7 @@ def test_a_record_that_is_overdue_does_not_count_as_online() -> None:
     quorum = Quorum().observe([*records("a", -50.0), *records("b", 0.0)], 0.0)
     assert [quorum.known[name].presence for name in "ab"] == [Presence.SILENT, Presence.ONLINE]
     assert quorum.find_holders(lambda _: True) == {"b"}
-    assert quorum.count([], own=None).reason == "0 of 2 members agree, and 1 did not answer"
+    assert quorum.count([]).reason == "1 of 3 members agree, and 1 did not answer"
 
 
 def test_the_sample_of_a_large_swarm_depends_on_the_secret_and_needs_few_keys() -> None:
