@@ -85,7 +85,6 @@ class Ending:
         self._averager = averager
         self._server = server
         self._sync = sync
-        self._read_s: dict[str, float] = {}  # when each recent reader was last seen downloading
         self.progress = ""
         self._reported_s = 0.0
         self._quorum = members.quorum  # It stops following the member list once it has confirmed the model.
@@ -123,10 +122,7 @@ class Ending:
         await self.recognize_final_model(is_restored=True)
 
     def observe_members(self) -> None:
-        """Update the quorum from the member list, and note who is downloading."""
-        now_s = runtime.monotonic()
-        self._read_s = {name: at_s for name, at_s in self._read_s.items() if now_s < at_s + self._waiting_s}
-        self._read_s |= dict.fromkeys(self._server.readers, now_s)
+        """Update the quorum from the member list."""
         self._members.quorum = self._members.quorum.without(lambda _, summary: self._is_superseded(summary))
         if not self.is_confirmed:
             self._quorum = self._members.quorum
@@ -361,8 +357,10 @@ class Ending:
 
     def _has_pending_peers(self) -> bool:
         """Return whether another peer has yet to end on this model, or the verdict awaits a silent one."""
-        # A joiner has no record while it measures what it has downloaded, and may then need the final weights.
-        if self._read_s.keys() - self._members.quorum.known.keys() - {each.peer_id for each in self._members.live}:
+        # A peer has no record while it catches up, and may need the final weights after measuring its first download.
+        since_s = runtime.monotonic() - self._waiting_s
+        callers = {name for name, at_s in self._server.last_served_s.items() if at_s > since_s}
+        if callers - self._members.quorum.known.keys() - {each.peer_id for each in self._members.live}:
             return True
         own = self._replica.summary
         origin = self._replica.status.origin

@@ -15,6 +15,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from cachetools import LRUCache
+
 from peer.errors import ProtocolError, Refusal
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream, refuse
@@ -44,6 +46,8 @@ MAX_JOINERS = 2
 
 The sooner the first ones are complete, the sooner they serve the others, so the number of holders grows exponentially.
 """
+
+MAX_CALLERS = 256
 
 SNAPSHOT_BYTES_PER_S = 1_000_000
 """Maximum average rate at which other peers can make this peer write snapshots. Until then, a snapshot is reused."""
@@ -84,6 +88,7 @@ class StateServer:
 
     Attributes:
         readers: Peer ids of the current readers, with one entry per open stream.
+        last_served_s: When each recent caller last asked for the summary or ended a download, in monotonic time.
         served_bytes: Total size of the blocks that were sent on streams that have ended.
         snapshot: The only snapshot, if there is one.
     """
@@ -95,6 +100,7 @@ class StateServer:
         self._folder = folder
         self._view = WeightsView(replica.state, replica.lock)
         self.readers: list[str] = []
+        self.last_served_s = LRUCache[str, float](MAX_CALLERS)
         self.served_bytes = 0
         self.snapshot: Snapshot | None = None
         self._next_snapshot_s = 0.0
@@ -126,6 +132,7 @@ class StateServer:
             await refuse(stream, Refusal(error.reason, error.detail))
         finally:
             self.readers.remove(stream.peer_id)
+            self.last_served_s[stream.peer_id] = runtime.monotonic()
             self.served_bytes += sent_bytes
             if snapshot is not None:
                 snapshot.readers -= 1
@@ -137,12 +144,13 @@ class StateServer:
         status = self._replica.status
         return status.is_done or self._run.has_ended(self._members.amendment, status.round, status.tokens)
 
-    async def serve_summary(self, stream: Stream) -> None:
+    async def serve_summary(self, stream: IncomingStream) -> None:
         """Send the current summary of the state.
 
         Raises:
             Unreachable: If the connection to the caller is lost.
         """
+        self.last_served_s[stream.peer_id] = runtime.monotonic()
         summary = self._replica.summary
         if summary.round == 0 and self._replica.clock.fraction < FIRST_ROUND:
             summary = replace(summary, weights="initial")
