@@ -124,7 +124,8 @@ class Download:
         )
         message = Message(state_request=request, ticket=self._run.ticket(self._network.peer_id))
         async with open_request(self._network, donor, message, IDLE_TIMEOUT_S) as stream:
-            header = (await _expect_answer(stream, SLOW_TIMEOUT_S)).state_header
+            timeout_s = SLOW_TIMEOUT_S if request.exact else IDLE_TIMEOUT_S  # Only an exact copy needs a snapshot.
+            header = (await _expect_answer(stream, timeout_s)).state_header
             self._check(header, donor)
             self.headers[donor.peer_id] = header
             if not self._can_mix:

@@ -99,6 +99,8 @@ class StateSync:
         """Look for a better state before training starts, and return whether a donor's state was adopted."""
         for _ in range(MAX_DOWNLOADS):
             if (candidate := await self._wait_for_donor()) is None:
+                if self._has_waited_in_vain and await self._has_new_members():
+                    continue
                 break
             decision = await self._consider(candidate)
             if decision.replaces:
@@ -137,6 +139,12 @@ class StateSync:
         mismatches = self.fetcher.mismatches
         if len(live := self._members.trainers) > 1 and all(each.peer_id in mismatches for each in live):
             raise ConfigError(f"{mismatches[live[0].peer_id]}; build the same model as the other peers")
+
+    async def _has_new_members(self) -> bool:
+        """Return whether members have appeared since the last lookup. A failing download can take a long time."""
+        known = set(self._members.quorum.known)
+        await self._members.refresh(voters=True)
+        return not known.issuperset(self._members.quorum.known)
 
     async def _wait_for_donor(self) -> Candidate | None:
         """Download a state, and wait for its donors if they are busy or silent."""
