@@ -178,6 +178,10 @@ class Rehearsal(Processes):
         running = [f"{name} has not ended in time" for name, status in statuses.items() if status is None]
         return running + [f"{name} has exited with the status {status}" for name, status in statuses.items() if status]
 
+    def list_failed_exchanges(self, name: str) -> list[str]:
+        """Return the reason for each failed exchange of a home."""
+        return [each["detail"] for each in self.events(name, "skip") if each["exchange_id"]]
+
     def list_alarms(self) -> list[str]:
         """Return a line for each alarm that a peer has raised."""
         alarms = [(name, each) for name in (*self.homes, PUBLIC) for each in self.events(name, "alarm") if each["on"]]
@@ -369,8 +373,7 @@ def measure_full_size(options: Namespace, folder: Path) -> Report:
             f"the peers exited within {max(exits) - min(exits):.0f} s",
             f"final averaging, from the last round of all to the last exit: {max(exits) - max(ends):.0f} s",
         ]
-    skips = [each for name in rehearsal.homes for each in rehearsal.events(name, "skip")]
-    reasons = Counter(each["detail"] for each in skips if each["outcome"] == "failed")
+    reasons = Counter(each for name in rehearsal.homes for each in rehearsal.list_failed_exchanges(name))
     notes += [f"{count} failed: {detail}" for detail, count in reasons.most_common()]
     columns = {
         "home": ("home", ""),
@@ -393,7 +396,7 @@ def summarize_home(rehearsal: Rehearsal, name: str) -> dict[str, Any]:
     home = rehearsal.homes[name]
     exchanges = rehearsal.events(name, "exchange")
     row: dict[str, Any] = {"home": name, "nat": home.nat, "up_mbit": home.up_mbit, "exchanges": len(exchanges)}
-    row["failed"] = sum(each["outcome"] == "failed" for each in rehearsal.events(name, "skip"))
+    row["failed"] = len(rehearsal.list_failed_exchanges(name))
     began_s = unix_s(rehearsal.events(ORGANIZER, "start")[0])
     for key, kind, index in (("first_step_s", "start", 0), ("last_round_s", "round", -1), ("exit_s", "stop", -1)):
         if found := rehearsal.events(name, kind):
