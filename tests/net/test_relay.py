@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 import grpc.aio
 import pytest
 
 from peer.errors import Unreachable
-from peer.net import nat_traversal, relay
+from peer.net import grpc_transport, nat_traversal, relay
 from peer.net.addresses import location_of, split_relay
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.identity import Identity
@@ -320,3 +322,10 @@ async def test_a_connection_that_takes_too_long_serves_the_next_call(monkeypatch
                 await asyncio.sleep(0.01)
         await hub.transport.close()
         assert await ask(await ann.traversal.dial(address, S)) == HELLO
+
+
+def test_grpc_knows_every_option() -> None:
+    """It ignores a misspelled one. With its default limit on pings, a relay drops idle registrations."""
+    library = Path(str(sys.modules["grpc._cython.cygrpc"].__file__)).read_bytes()
+    options = dict([*grpc_transport._SERVER_OPTIONS, *grpc_transport._CHANNEL_OPTIONS, *grpc_transport._SMALL_WINDOW])
+    assert [name for name in options if name.encode() not in library] == []
