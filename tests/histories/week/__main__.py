@@ -1,0 +1,86 @@
+"""Replay one week with its timeline, or measure many.
+
+The exit code is 1 if an invariant is violated, or if a week with an auxiliary peer keeps less than 95% of its steps.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from collections import Counter
+from statistics import fmean
+
+import torch
+
+from tests.histories.history import Entry
+from tests.histories.timeline import format_history
+from tests.histories.week.invariants import MIN_KEPT, Result, judge
+from tests.histories.week.scale import ROUNDS_PER_HOUR
+from tests.histories.week.schedule import Week, generate
+from tests.histories.week.world import Observations, run_week
+
+
+def print_timeline(seen: Observations, verbose: bool) -> None:
+    """Print the events, and once per round the steps and the loss of each model that is online."""
+    timeline = seen.history.timeline
+    for sample in seen.samples:
+        if len(sample.online) > seen.week.has_auxiliary:
+            models = ", ".join(f"{each.life.name} {each.work.total} ({each.loss:.3f})" for each in sample.online)
+            timeline.append(Entry(sample.time_s, "work", "process", models))
+    timeline.sort(key=lambda each: each.time_s)
+    print(*format_history(seen.history, verbose), sep="\n")
+
+
+def print_result(week: Week, result: Result, cpu_s: float) -> None:
+    """Print the figures of a week, and the first violation of each invariant."""
+    options = {"auxiliary peer": week.has_auxiliary, "non_iid": week.non_iid, "token budget": week.tokens}
+    traits = [*week.habits, f"{week.validation} validation", *filter(options.get, options)]
+    print(f"seed {week.seed}: {len(week.volunteers)} peers, {', '.join(traits)}")
+    print(f"  {result.kept:.1%} of steps kept, {result.training:.1%} of time training ({cpu_s:.0f} CPU seconds)")
+    counts = Counter(each.invariant for each in result.violations)
+    for invariant, detail in dict(reversed(result.violations)).items():
+        print(f"  VIOLATED {invariant} ({counts[invariant]} times): {detail}")
+    sys.stdout.flush()
+
+
+def print_summary(results: dict[Week, Result]) -> None:
+    """Print the mean and the range of both shares, with and without an auxiliary peer."""
+
+    def describe(shares: list[float]) -> str:
+        return f"{fmean(shares):.1%} ({min(shares):.1%} to {max(shares):.1%})"
+
+    cases = sum((each.cases for each in results.values()), Counter[str]())
+    print("applied:", *(f"{name} {count}" for name, count in cases.items()), sep="\n  ")
+    print("| Auxiliary peer | Weeks | Steps in the final model | Online time spent training |\n|---|---|---|---|")
+    for label, has_auxiliary in (("with", True), ("without", False)):
+        if rows := [result for week, result in results.items() if week.has_auxiliary == has_auxiliary]:
+            kept = describe([each.kept for each in rows])
+            print(f"| {label} | {len(rows)} | {kept} | {describe([each.training for each in rows])} |")
+
+
+def main() -> None:
+    """Run the command."""
+    parser = argparse.ArgumentParser(prog="python -m tests.histories.week", description=__doc__)
+    which = parser.add_mutually_exclusive_group(required=True)
+    which.add_argument("seed", type=int, nargs="?", help="the week to replay")
+    which.add_argument("--seeds", metavar="START:STOP", type=lambda text: range(*map(int, text.split(":"))))
+    parser.add_argument("--rounds-per-hour", type=int, default=ROUNDS_PER_HOUR, help="gpt-720m has 30")
+    parser.add_argument("--verbose", action="store_true", help="also show every exchange and checkpoint")
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    results: dict[Week, Result] = {}
+    for seed in options.seeds or [options.seed]:
+        began_s = time.process_time()
+        week = generate(seed, options.rounds_per_hour)
+        seen = run_week(week)
+        results[week] = judge(seen)
+        if not options.seeds:
+            print_timeline(seen, options.verbose)
+        print_result(week, results[week], time.process_time() - began_s)
+    print_summary(results)
+    sys.exit(any(each.violations or (week.has_auxiliary and each.kept < MIN_KEPT) for week, each in results.items()))
+
+
+if __name__ == "__main__":
+    main()

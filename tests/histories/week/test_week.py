@@ -1,0 +1,51 @@
+"""Honest volunteers lose no work, neither in scripted night shifts nor in generated weeks."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from tests.histories.week.invariants import MIN_KEPT, judge
+from tests.histories.week.schedule import HABITS, Departure, Session, Volunteer, Week, generate
+from tests.histories.week.world import run_week
+
+
+def test_tracers_count_the_steps_of_a_lone_peer_across_a_restart() -> None:
+    seen = run_week(Week((Volunteer((Session(0, 3.1), Session(5))),), rounds=6, has_auxiliary=False))
+    assert seen.finishers[0].model is not None
+    assert seen.task.measure_work(seen.finishers[0].model).total == 6 * 2 + 1  # The fourth round is begun twice.
+
+
+@pytest.mark.slow
+def test_an_auxiliary_peer_has_a_model_as_good_as_that_of_a_lone_member() -> None:
+    seen = run_week(Week((Volunteer((Session(0, 50), Session(70))),), rounds=70, has_auxiliary=True))
+    pairs = [each.online for each in seen.samples[30:] if len(each.online) == 2]
+    assert len(pairs) > 30
+    assert max(auxiliary.loss / member.loss for member, auxiliary in pairs) < 1.01
+
+
+@pytest.mark.parametrize(
+    ("sleepers", "departure", "workers", "has_auxiliary"),
+    [
+        pytest.param(2, "suspend", 1, True, id="two laptops wake together"),
+        pytest.param(12, "pause", 2, True, id="twelve resume after the night shift has left", marks=pytest.mark.slow),
+        pytest.param(27, "pause", 3, False, id="three of thirty train through the night", marks=pytest.mark.slow),
+    ],
+)
+def test_all_continue_from_the_work_of_the_night(
+    sleepers: int, departure: Departure, workers: int, has_auxiliary: bool
+) -> None:
+    evening = 16
+    morning = evening + 20
+    sleeper = Volunteer((Session(0, evening, departure), Session(morning + 1)))
+    worker = Volunteer((Session(0, morning) if has_auxiliary else Session(0),))
+    rounds = morning + (4 if has_auxiliary else 60)
+    seen = run_week(Week((worker,) * workers + (sleeper,) * sleepers, rounds, has_auxiliary))
+    assert not judge(seen).violations
+    assert all(each.work.total for each in seen.samples[evening].offline), "the sleepers have no models of their own"
+    night = seen.samples[morning - 6].online[0].work  # The last steps have no time to spread.
+    assert len(seen.finishers) >= sleepers
+    for life in seen.finishers:
+        assert life.model is not None
+        assert seen.task.measure_work(life.model).count_missing(night) <= 0.02 * night.total
