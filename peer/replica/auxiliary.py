@@ -44,6 +44,9 @@ SWEEPS_PER_WEIGHT = 3.0
 LAG_SHARE = 1 / 3
 """The lag of its momentum as a fraction of the members' lag. It is mixed faster, so it can follow a turn sooner."""
 
+MIN_LAG_SWEEPS = 2.0
+"""The shortest lag in its own sweeps. The momentum would oscillate if it outran the deltas that correct it."""
+
 LAGS_PER_SWEEP = 4
 """The round advances by at most this multiple of `max_lag` + 1 for each sweep of deltas that has been applied."""
 
@@ -104,7 +107,7 @@ class AuxiliaryReplica(Replica):
         self._work_weight = MIN_WORK_WEIGHT
         self._max_partner_weight = MIN_WORK_WEIGHT
         self._frozen: list[Projection] = []
-        self._outer_s = -math.inf  # time of the last outer step
+        self._outer_s = 0.0  # time of the last outer step
         self._has_new_delta = False
         self._earned_rounds = 0.0  # by which the deltas so far allow the round to advance
         self._followed_s = 0.0  # Unix time at which a member was last on this model
@@ -215,11 +218,19 @@ class AuxiliaryReplica(Replica):
     def follow_momentum(self, lag_s: float) -> None:
         """Take an outer step if one is due, given the members' lag. The weights rest while no deltas arrive."""
         now_s = self.clock.now()
-        if (rate := (now_s - self._outer_s) / (LAG_SHARE * lag_s)) < 1 / OUTER_STEPS_PER_LAG or not self._has_new_delta:
+        rate = (now_s - self._outer_s) / max(LAG_SHARE * lag_s, MIN_LAG_SWEEPS * self.sweep_s)
+        if rate < 1 / OUTER_STEPS_PER_LAG or not self._has_new_delta:
             return
         self._outer_s = now_s
         self._has_new_delta = False
-        outer_step(self.state, 1.0 if self.clock.is_done else math.inf, min(1.0, rate), self._scratch)
+        is_following = self.clock.is_done or self._work_weight == MIN_WORK_WEIGHT  # so it holds nobody back
+        outer_step(self.state, 1.0 if is_following else math.inf, min(1.0, rate), self._scratch)
+
+    def observe_mixing(self, sweep_s: float, divergence: float | None) -> None:
+        """Update the measurements of the exchanges. The momentum does not make up for the time without any."""
+        if self.sweep_s == math.inf:
+            self._outer_s = self.clock.now()
+        super().observe_mixing(sweep_s, divergence)
 
     def end_round(self) -> RoundStats:
         """Return the statistics of the round that `follow_progress` has ended."""
