@@ -35,6 +35,12 @@ MAX_TOTAL_PULL = 2 / 3
 Each of them has read the weights before the others' deltas arrive, so a larger sum would overshoot.
 """
 
+ORDER_JITTER = 3.0
+"""Number of places by which a slice may move in the order.
+
+Partners take turns, so in a fixed order each would always get the same slices, and no slice would reach all peers.
+"""
+
 MIN_HOLD_S = 10.0
 """An exchange holds its slices for one round or this many seconds, whichever is longer.
 
@@ -149,7 +155,10 @@ class OpenExchanges:
         Exchanges with a distrusted partner leave the order unchanged, so a random order keeps them from repeating.
         """
         free = self.free_slices(except_for)
-        return free if self._trust.is_trusted(partner) else self._random.sample(free, len(free))
+        if not self._trust.is_trusted(partner):
+            return self._random.sample(free, len(free))
+        jitter = ORDER_JITTER if len(self._members.live) > 1 else 0.0
+        return sorted(free, key=lambda index: free.index(index) + self._random.uniform(0.0, jitter))
 
     def slice_quota(self, partner: str, counted: Sequence[Exchange]) -> int:
         """Return the maximum number of slices for another exchange with a partner, given the `counted` exchanges.
