@@ -27,6 +27,9 @@ from peer.system import runtime
 MAX_MEASUREMENTS = 8
 """Maximum number of applied deltas that wait for the next gradient."""
 
+MIN_MEASURED_PULL = 1e-6
+"""A smaller pull changes nothing. Such a partner only follows this peer, so it is behind without being harmful."""
+
 MAX_UNMEASURED = 32
 """Number of consecutive deltas without a gradient after which the user is warned."""
 
@@ -97,6 +100,7 @@ class DeltaQueue:
             if replica.status.is_final or replica.revision != exchange.revision:
                 return
             is_measured = not (replica.run.exchange.non_iid or replica.clock.is_done or replica.is_auxiliary)
+            is_measured &= exchange.pull >= MIN_MEASURED_PULL
             batches = range(len(delta.layout.batches))
             sample = delta.take_sample(self._random.sample(batches, len(batches))) if is_measured else None
             replica.add_delta(delta, exchange.factor)
