@@ -218,8 +218,14 @@ class Node:
         await self._parts.replacer.follow_rollback(self.members.amendment.rollback)
         if replica.status.weights == "missing":
             await sync.download_initial_weights()
-        elif self._parts.ending.is_confirmed or not await sync.catch_up():
+        elif self._parts.ending.is_confirmed:
             return False
+        else:
+            alarms = [self._parts.offline_alarm.run()] if is_trained else []  # A download takes many minutes.
+            async with background(*alarms):
+                is_replaced = await sync.catch_up()
+            if not is_replaced:
+                return False
         await self._parts.ending.recognize_final_model()
         return True
 

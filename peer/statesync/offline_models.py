@@ -42,28 +42,31 @@ class OfflineModelAlarm:
         self._is_on = False
 
     async def run(self) -> None:
-        """Check at once, and then periodically until cancelled."""
+        """Check at once, and then periodically until cancelled.
+
+        An alarm that is still on is logged again, because the status ignores one that precedes the `start` event.
+        """
         records: list[Member] = []
         for checks in itertools.count():
-            if not records or checks % CHECKS_PER_LOOKUP == 0:  # After a suspend, the first lookup may fail.
+            # After a suspend, the first lookup may fail. Reused records make members that are online look offline.
+            if not records or checks % CHECKS_PER_LOOKUP == 0 or (not self._is_on and self._find(records)):
                 records = await self._members.find_last_records()
-            self._check(records)
+            found = self._find(records)
+            if self._is_on != (found is not None) or (self._is_on and not checks):
+                self._is_on = found is not None
+                detail = self._describe(found) if found else "no member that is offline is far ahead anymore"
+                self._log(Alarm("further-model-offline", self._is_on, detail))
             await asyncio.sleep(CHECK_S)
 
-    def _check(self, records: Sequence[Member]) -> None:
+    def _find(self, records: Sequence[Member]) -> Member | None:
         members = self._members
-        online = {each.peer_id: each.summary for each in members.live if is_fresh(each, members.now())}
+        known = [*(each for each in records if each.addresses), *members.live]  # The latter are outdated after a pause.
+        online = {each.peer_id: each.summary for each in known if is_fresh(each, members.now())}
         offline = [each for each in records if each.peer_id not in online and self._is_offline_model(each)]
-        found = find_offline_model(offline, [self._replica.summary, *online.values()], self._replica.limits)
-        if self._is_on != (found is not None):
-            self._is_on = found is not None
-            detail = self._describe(found) if found else "no member that is offline is far ahead anymore"
-            self._log(Alarm("further-model-offline", self._is_on, detail))
+        return find_offline_model(offline, [self._replica.summary, *online.values()], self._replica.limits)
 
     def _is_offline_model(self, record: Member) -> bool:
         members = self._members
-        if record.addresses and is_fresh(record, members.now()):
-            return False
         return record.summary.generation == members.amendment.generation and members.is_possible(record.summary)
 
     def _describe(self, holder: Member) -> str:
