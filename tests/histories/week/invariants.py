@@ -62,7 +62,7 @@ def peers_in_contact_share_one_model(seen: Observations) -> Iterator[Case]:
         for pair in combinations(ready, 2):
             for one, other in (pair, pair[::-1]):
                 if (missing := one.work.count_missing(other.work)) > other.work.recent:
-                    yield f"{_when(sample)} {one.life.name} lacks {missing} of {other.life.name}'s {other.work.total} steps"
+                    yield f"{_when(sample)} {one.life.name} lacks {missing} steps of {other.life.name}"
             yield None
 
 
@@ -109,7 +109,8 @@ INVARIANTS: tuple[Callable[[Observations], Iterator[Case]], ...] = (
 
 
 def _is_further_model_offline(seen: Observations, alarm: RaisedAlarm) -> bool:
-    return any(each.work.total > _own(alarm).work.total for each in alarm.sample.offline)
+    reachable = max(_own(alarm).work.total, *map(_settled, alarm.sample.online))
+    return any(each.work.total > reachable for each in alarm.sample.offline)
 
 
 def _has_no_exchanges(seen: Observations, alarm: RaisedAlarm) -> bool:

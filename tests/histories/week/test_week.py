@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 import pytest
 
-from tests.histories.week.invariants import MIN_KEPT, judge
-from tests.histories.week.schedule import HABITS, Departure, Session, Volunteer, Week, generate
+from tests.histories.week.invariants import judge
+from tests.histories.week.schedule import Departure, Session, Volunteer, Week
 from tests.histories.week.world import run_week
 
 
