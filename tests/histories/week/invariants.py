@@ -10,6 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import combinations
+from statistics import median_low
 from typing import NamedTuple
 
 from tests.histories.history import Life
@@ -61,7 +62,7 @@ def peers_in_contact_share_one_model(seen: Observations) -> Iterator[Case]:
                 ready.append(each)
         for pair in combinations(ready, 2):
             for one, other in (pair, pair[::-1]):
-                if (missing := one.work.count_missing(other.work)) > other.work.recent:
+                if (missing := one.work.count_missing(other.work)) > other.work.spreading:
                     yield f"{_when(sample)} {one.life.name} lacks {missing} steps of {other.life.name}"
             yield None
 
@@ -160,12 +161,12 @@ class Result(NamedTuple):
 def judge(seen: Observations) -> Result:
     """Check all invariants, and measure how much of the volunteers' time and work was used."""
     cases = [(each.__name__, case) for each in INVARIANTS for case in each(seen)]
-    finals = sorted(seen.task.measure_work(life.model).total if life.model else 0 for life in seen.finishers)
+    finals = [seen.task.measure_work(life.model).total if life.model else 0 for life in seen.finishers]
     steps = [(len(life.progress[1:]), seen.history.plan.peers[life.peer].step_s) for life in seen.history.lives]
     return Result(
         violations=[Violation(name, case) for name, case in cases if case],
         cases=Counter(name for name, _ in cases),
-        kept=finals[(len(finals) - 1) // 2] / sum(count for count, _ in steps),
+        kept=median_low(finals or [0]) / sum(count for count, _ in steps),
         training=sum(count * step_s for count, step_s in steps) / seen.online_s,
     )
 

@@ -23,7 +23,7 @@ from peer.run.definition import ExchangeConfig
 from peer.statesync.quantization import GROUP_ELEMENTS
 from peer.system import runtime
 from tests.histories.task import LR, Model, Task
-from tests.histories.week.scale import BLOCKS, ROUND_S
+from tests.histories.week.scale import BLOCKS, ROUND_S, SWEEP_ROUNDS
 
 MIN_LOSS = 3.0
 """The loss starts at about 4 and approaches this value, so relative margins mean what they do for a language model."""
@@ -33,7 +33,7 @@ MIN_TRACE = 1 / 100
 """A model contains a step if it has this fraction of the step's movement. The mean of 40 peers has at least 1/40."""
 
 RECENT_ROUNDS = 2 * ExchangeConfig.max_lag
-"""A model's steps are recent for this many rounds of training: `max_lag`, and as much again for gossip to spread."""
+"""A model's steps are recent for this many rounds of training: `max_lag`, and as much again to reach a partner."""
 
 _CURVATURES = torch.logspace(0, -5, GROUP_ELEMENTS)
 _DISTANCES = _CURVATURES**-0.4
@@ -47,10 +47,12 @@ class Work(NamedTuple):
     Attributes:
         steps: A bit set of their numbers.
         recent: How many of them were taken in the last `RECENT_ROUNDS` rounds in which this model was trained.
+        spreading: How many of them gossip cannot have carried to all peers yet. For two peers, these are the same.
     """
 
-    steps: int = 0
-    recent: int = 0
+    steps: int
+    recent: int
+    spreading: int
 
     @property
     def total(self) -> int:
@@ -59,7 +61,7 @@ class Work(NamedTuple):
 
     @property
     def settled(self) -> int:
-        """The number of steps that have had time to reach every peer."""
+        """The number of steps that are not recent."""
         return self.total - self.recent
 
     def count_missing(self, other: Work) -> int:
@@ -83,6 +85,7 @@ class TracedTask(Task):
         self._common = self._start[:, :GROUP_ELEMENTS] + _DISTANCES * normal()
         self._own = [self._common + self.heterogeneity * _DISTANCES * normal() for _ in range(peers)]
         self._rounds = np.zeros(self.parameters, np.int64)  # the time of each step, in units of `ROUND_S`
+        self._last_rounds = np.zeros(peers, np.int64)  # the same for the last step of each peer
 
     @property
     def parameters(self) -> int:
@@ -96,7 +99,7 @@ class TracedTask(Task):
         gradient[:, :GROUP_ELEMENTS] = _CURVATURES * errors + noise
         column, row = divmod(self.steps, BLOCKS)
         gradient[row, GROUP_ELEMENTS + column] = -TRACER / LR
-        self._rounds[self.steps] = runtime.time() // ROUND_S
+        self._rounds[self.steps] = self._last_rounds[peer] = runtime.time() // ROUND_S
         self.steps += 1
         return _loss(errors)
 
@@ -105,7 +108,10 @@ class TracedTask(Task):
         is_present = model["w"].numpy()[:, GROUP_ELEMENTS:].T.ravel()[: self.steps] > MIN_TRACE * TRACER
         _, per_round = np.unique(self._rounds[: self.steps][is_present], return_counts=True)
         steps = int.from_bytes(np.packbits(is_present, bitorder="little").tobytes(), "little")
-        return Work(steps, int(per_round[-RECENT_ROUNDS:].sum()))
+        peers = max(2, int((self._last_rounds >= self._last_rounds.max() - RECENT_ROUNDS).sum()))
+        # A rumor reaches n peers after log₂ n + ln n turns (Pittel, 1987), and each weight has one turn per sweep.
+        spread_rounds = ExchangeConfig.max_lag + round(SWEEP_ROUNDS * (math.log2(peers) + math.log(peers)))
+        return Work(steps, int(per_round[-RECENT_ROUNDS:].sum()), int(per_round[-spread_rounds:].sum()))
 
     def eval_fn(self, model: nn.ParameterDict, peer: int | None) -> Callable[[], float]:
         return lambda: _loss(self._errors(dict(model.items()), self._optimum(peer)))

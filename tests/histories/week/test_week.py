@@ -34,16 +34,16 @@ def test_an_auxiliary_peer_has_a_model_as_good_as_that_of_a_lone_member() -> Non
 def test_all_continue_from_the_work_of_the_night(
     sleepers: int, departure: Departure, workers: int, has_auxiliary: bool
 ) -> None:
-    evening = 16
+    evening = 14 if has_auxiliary else 8  # An auxiliary peer first has to download the model.
     morning = evening + 20
-    sleeper = Volunteer((Session(0, evening, departure), Session(morning + 1)))
-    worker = Volunteer((Session(0, morning) if has_auxiliary else Session(0),))
-    rounds = morning + (4 if has_auxiliary else 60)
-    seen = run_week(Week((worker,) * workers + (sleeper,) * sleepers, rounds, has_auxiliary))
+    end = morning + (6 if has_auxiliary else 50)
+    sleeper = Volunteer((Session(0, evening, departure), Session(morning + 1, end + 0.5)))
+    worker = Volunteer((Session(0, morning if has_auxiliary else end),))
+    seen = run_week(Week((worker,) * workers + (sleeper,) * sleepers, 1000, has_auxiliary))
     assert not judge(seen).violations
-    assert all(each.work.total for each in seen.samples[evening].offline), "the sleepers have no models of their own"
     night = seen.samples[morning - 6].online[0].work  # The last steps have no time to spread.
-    assert len(seen.finishers) >= sleepers
-    for life in seen.finishers:
-        assert life.model is not None
-        assert seen.task.measure_work(life.model).count_missing(night) <= 0.02 * night.total
+    asleep = seen.samples[evening].offline
+    awake = seen.samples[end - 1].online
+    assert len(asleep) == sleepers <= len(awake)
+    assert all(each.work.total and each.work.count_missing(night) > 0.2 * night.total for each in asleep)
+    assert max(each.work.count_missing(night) for each in awake) <= 0.05 * night.total

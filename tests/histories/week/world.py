@@ -92,7 +92,7 @@ class Observations:
 def run_week(week: Week) -> Observations:
     """Carry out a week. The result depends only on the argument."""
     sessions = [(each.steps_per_round, session) for each in week.volunteers for session in each.sessions]
-    deadline = max(session.start for _, session in sessions) + OVERTIME_ROUNDS
+    deadline = max(each.end + 1 if each.end < math.inf else each.start + OVERTIME_ROUNDS for _, each in sessions)
     max_steps = sum(speed * (min(session.end, deadline) - session.start + 1) for speed, session in sessions)
     task = TracedTask(week.seed, len(week.volunteers), int(max_steps), week.non_iid)
     seen = Observations(week, task, History(_plan(week, task)))
@@ -155,7 +155,8 @@ class _WeekWorld(World):
             online = [each.process for each in self.hosts.values() if each.process and each.is_online]
             finishing = [each for each in online if not each.machine.is_auxiliary]
             self.seen.finishers = [each.life for each in finishing]
-            await asyncio.wait([each.script for each in finishing], timeout=deadline_s - self.now())
+            if finishing:
+                await asyncio.wait([each.script for each in finishing], timeout=deadline_s - self.now())
             sampling.cancel()
         for host in self.hosts.values():
             host.go_offline()
