@@ -261,8 +261,9 @@ def choose_partner(
         # Round to a power of two, so that a slightly faster partner is not selected by all peers at once.
         return math.ldexp(1 + table.exchanges_since(member.peer_id), math.floor(math.log2(preference) + 0.5))
 
-    highest = max(map(priority, ready))
-    due = [member for member in ready if priority(member) == highest]
+    priorities = list(map(priority, ready))  # only once, because the training thread may change `relative_weight`
+    highest = max(priorities)
+    due = [member for member, each in zip(ready, priorities, strict=True) if each == highest]
     return due[min(int(random.random() * len(due)), len(due) - 1)]
 
 

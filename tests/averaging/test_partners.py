@@ -219,3 +219,8 @@ def test_repeated_offenses_cause_increasing_bans() -> None:
     assert table.backoff("eve").until_s == NOW_S + 86_400
     table.reset_failures("eve")
     assert not table.is_banned("eve", NOW_S)
+
+
+def test_a_partner_is_chosen_while_its_weight_changes() -> None:
+    weights = iter([4.0, 1.0])
+    assert choose_partner([ANNA], "me", 5, 3, PartnerTable(), NOW_S, Random(0), lambda _: next(weights)) == ANNA
