@@ -134,7 +134,7 @@ def test_a_claim_above_max_speed_spends_no_more_of_the_budget_than_an_honest_pee
     while not replica.clock.has_run_ended:
         replica.now_s += 1.0
         replica.step(work=128)
-        replica.observe_swarm([liar], 1)
+        replica.observe_swarm([liar.with_summary(replica.summary)], 1)
         if replica.clock.round_is_over:
             replica.end_round()
     assert replica.state.step == pytest.approx(200, abs=2)
