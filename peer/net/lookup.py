@@ -32,12 +32,14 @@ async def look_up(
     while not is_done:
         # In a small swarm, all replicas are read because a single node may be missing some records.
         thorough = swarm.is_counted
+        assumed_keys = number_of_keys(swarm.size)
         if not (read := await read_keys(swarm.next_keys(random), thorough)):
             break
         swarm.record_read([record for records in read for record in records], len(read), now())
         shuffled = [random.sample(records, len(records)) for records in read]
         found = [each for records in shuffled for each in heapq.nlargest(MAX_PER_KEY, records, swarm.is_member)]
-        is_done = thorough if swarm.is_counted else bool(found)
+        # If too many keys were assumed, the sample is so small that it may hold only peers that have vanished.
+        is_done = thorough if swarm.is_counted else bool(found) and number_of_keys(swarm.size) >= assumed_keys
     # Other peers may have another estimate of the swarm size, and so use other keys.
     keys = sorted({key_of(peer_id, factor * swarm.size) for peer_id in including for factor in (0.5, 1, 2)})
     if swarm.is_counted:
