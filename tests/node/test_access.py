@@ -165,6 +165,7 @@ async def test_the_keys_of_a_revoked_link_take_no_slot_of_a_member(tmp_path: Pat
     await swarm.stop()
 
 
+@pytest.mark.slow
 async def test_an_invitation_is_not_doubted_because_the_first_requests_fail(tmp_path: Path) -> None:
     swarm = OrganizedSwarm(tmp_path)
     link = swarm.invite("Ada")
