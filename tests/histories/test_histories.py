@@ -6,12 +6,13 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
 import pytest
 
-from tests.histories.faults import KINDS, LostDisk, RobustExport
+from tests.histories.faults import KINDS, LostDisk, Partition, RobustExport
 from tests.histories.generate import (
     FIRST_AUXILIARY_SEED,
     FIRST_DISHONEST_SEED,
@@ -90,6 +91,15 @@ def test_the_invariants_hold(seed: int) -> None:
 def test_the_invariants_hold_in_histories_that_once_failed(seed: int) -> None:
     violations = check(run_history(generate_plain(seed)))
     assert not violations, f"seed {seed} has failed; replay it with: python -m tests.histories {seed} --plain"
+
+
+@pytest.mark.slow
+def test_the_invariants_hold_if_a_partition_outlasts_the_run() -> None:
+    plan = generate(5)
+    peers = tuple(replace(each, start_s=0.0, max_steps=None, serve=False) for each in plan.peers)
+    history = run_history(replace(plan, peers=peers, faults=(Partition(1, 40.0, 600.0, (1, 2)),)))
+    assert not check(history) and "cut_off_peers_report_no_success" in find_applied(history)
+    assert [each.is_one_model for each in history.lives[:3]] == [each.peer == 0 for each in history.lives[:3]]
 
 
 def test_each_invariant_applies_often_enough() -> None:
