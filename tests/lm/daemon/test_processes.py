@@ -43,7 +43,7 @@ def test_swarm_survives_clock_skew_a_dead_bootstrap_and_a_killed_p2pd(swarm: Pro
     swarm.command = [sys.executable, "-c", A_DAY_BEHIND]
     swarm.join("ben")
     swarm.wait_for_exchanges("ann", "ben")
-    swarm.until(lambda: "the system clock is behind the other peers' clocks by 1 day, 0:00:0" in swarm.log("ben"))
+    swarm.until(lambda: "the system clock is behind the bootstrap node's by 1 day, 0:00:0" in swarm.log("ben"))
     swarm.kill("bootstrap")
     (p2pd,) = children(ann.pid)
     os.kill(p2pd, signal.SIGKILL)
