@@ -33,9 +33,10 @@ from peer.lm.models.lora import LoraConfig, base_model_of, is_adapter, read_adap
 from peer.lm.models.redistribution import report_redistribution
 from peer.lm.models.tokenizer import Tokenizer
 from peer.lm.optim.config import InnerConfig
+from peer.net.records.token_count import MIN_ROUNDS
 from peer.replica.state import hash_tensors, shapes_of, state_of
 from peer.run.amendment import UNLIMITED_ROUNDS
-from peer.run.definition import MIN_ROUNDS, OMITTED, RESTRICTED, FetchFile, OuterConfig, Run
+from peer.run.definition import OMITTED, RESTRICTED, FetchFile, OuterConfig, Run
 from peer.run.schedule import ScheduleConfig
 from peer.system import files, toml
 from peer.system.home import RUN_FILE, Home

@@ -23,12 +23,12 @@ import torch
 from peer.net.records.fingerprint import Projection
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary
-from peer.net.records.token_count import MAX_GROWTH, MIN_WORK_WEIGHT, bound_weight, plausible_speeds
+from peer.net.records.token_count import MAX_GROWTH, MIN_ROUNDS, MIN_WORK_WEIGHT, bound_weight, plausible_speeds
 from peer.replica.outer_rule import OUTER_STEPS_PER_LAG
 from peer.replica.outer_step import local_update_norm, outer_step
 from peer.replica.replica import Replica, RoundStats, WeightDelta
 from peer.replica.state import State
-from peer.run.definition import MIN_ROUNDS, Run
+from peer.run.definition import Run
 from peer.system import runtime
 
 WEIGHT_RATIO, MIN_SHARE = 4.0, 1 / 4

@@ -6,9 +6,10 @@ import math
 from collections.abc import Callable
 from statistics import fmean, median_low
 
+from peer.net.records.token_count import MIN_ROUNDS
 from peer.replica.state import State
 from peer.run.amendment import Amendment
-from peer.run.definition import MIN_ROUNDS, Run
+from peer.run.definition import Run
 from peer.system import runtime
 
 MAX_LATE_ROUNDS = 4
@@ -56,6 +57,7 @@ class RoundClock:
         self._recent_s: list[float] = []
         self._recent_work: list[int] = []
         self._round_s = self._last_round_s = self._last_round_work = self._others_work = 0.0
+        self._due_s = 0.0
         self.resume()
 
     def resume(self) -> None:

@@ -25,7 +25,7 @@ from peer.errors import ConfigError, Refusal
 from peer.net.identity import SIGNATURE_BYTES, Identity, verify
 from peer.net.join_link import JoinLink
 from peer.net.records.summary import RoundLimits
-from peer.net.records.token_count import MAX_TOKENS, bound_weight
+from peer.net.records.token_count import MAX_TOKENS, MIN_ROUNDS, bound_weight
 from peer.net.tickets import NO_TICKET, SECRET_BYTES, make_ticket
 from peer.net.version import describe_unknown_format
 from peer.run.amendment import Amendment
@@ -33,12 +33,6 @@ from peer.run.schedule import ScheduleConfig, amended_lr_factor, check_schedule,
 from peer.system import files, toml
 from peer.system.home import Home
 from peer.system.units import parse_count
-
-MIN_ROUNDS = 20
-"""Approximate minimum number of rounds in a run with a token budget or a duration.
-
-If a run would otherwise have fewer rounds, the rounds are shortened to reach this minimum.
-"""
 
 MIN_STEP_S = 0.001
 """Assumed minimum duration of an inner step, in seconds. It limits how fast rounds that are measured in steps pass."""

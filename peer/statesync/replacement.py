@@ -19,11 +19,18 @@ from typing import NamedTuple
 
 from peer.membership.quorum import find_majority
 from peer.net.records.fingerprint import MAX_DISTANCE, Projection
-from peer.net.records.summary import CLEAR_MARGIN, ID_PREFIX, Stage, StateSummary, check_partner, outclasses
-from peer.net.records.token_count import MAX_GROWTH
+from peer.net.records.summary import (
+    CLEAR_MARGIN,
+    ID_PREFIX,
+    RoundLimits,
+    Stage,
+    StateSummary,
+    check_partner,
+    outclasses,
+)
+from peer.net.records.token_count import MAX_GROWTH, MIN_ROUNDS
 from peer.net.records.validation import with_margin
 from peer.run.amendment import Amendment
-from peer.run.definition import MIN_ROUNDS, Run
 
 NOISE_MARGIN = 0.02
 """Relative difference in loss that proves nothing."""
@@ -33,6 +40,18 @@ NON_IID_MARGIN = 1.0
 
 MAX_COUNT_ERROR = 0.25
 """Token counts are estimates. They are equal if they differ by less than this fraction and `max_lag` rounds of work."""
+
+
+class RunTerms(NamedTuple):
+    """The settings of a `peer.Run` on which the rule depends."""
+
+    rounds: int
+    tokens: int | None
+    round_seconds: float | None
+    limits: RoundLimits
+    has_organizer: bool
+    non_iid: bool
+    unit: str
 
 
 @dataclass(frozen=True)
@@ -47,7 +66,7 @@ class SwarmView:
         can_measure: Whether this peer can compute a loss.
     """
 
-    run: Run
+    run: RunTerms
     amendment: Amendment
     own: StateSummary
     others: Mapping[str, StateSummary]
@@ -168,7 +187,7 @@ def is_plausible(view: SwarmView, claim: StateSummary, known: StateSummary) -> b
     if run.round_seconds and known.start_s:
         idle_rounds = max(0.0, (view.now_s - known.start_s) / run.round_seconds - known.round)
         shortened = MIN_ROUNDS * min(1.0, claim.tokens / (view.amendment.budget(run.tokens) or math.inf))
-        if claim.round - known.round > idle_rounds + shortened + run.exchange.max_lag + 1:
+        if claim.round - known.round > idle_rounds + shortened + run.limits.max_lag + 1:
             return False
         gained_rounds = max(min(idle_rounds, claim.round), claim.round - known.round)
     return claim.tokens - known.tokens <= MAX_GROWTH * known.tokens_per_round * (gained_rounds + 1)
@@ -194,7 +213,7 @@ def _as_candidate(view: SwarmView, group: Group, known: StateSummary) -> Group |
     if is_in_time:
         needs_proof = skips_ahead and (view.needs_state or not is_unopposed)
     else:
-        needs_proof = skips_ahead or bool(view.run.organizer)  # Without one, anybody may have started earlier.
+        needs_proof = skips_ahead or view.run.has_organizer  # Without one, anybody may have started earlier.
     return group._replace(min_gain=NOISE_MARGIN if needs_proof else None)
 
 
@@ -208,7 +227,7 @@ def _is_ahead(view: SwarmView, group: Group) -> bool:
         return theirs.is_final
     if view.run.limits.are_near(own.round, theirs.round) and own.init_hash == theirs.init_hash:
         return False  # Only their losses keep these copies apart.
-    if order := compare_work(theirs, own, view.run.exchange.max_lag):
+    if order := compare_work(theirs, own, view.run.limits.max_lag):
         return order > 0
     # The initial weights differ, and either will do, so the side that needs fewer downloads yields.
     return (len(view.find_trainers(group.holders)), own.init_hash) > (1 + len(view.partners), theirs.init_hash)
@@ -303,7 +322,7 @@ def decide_replacement(view: SwarmView, group: Group, losses: Losses | None) -> 
     evidence = f"that model has been trained on {theirs.tokens:,} {view.run.unit}, and this peer's on {own.tokens:,}"
     if losses is not None:
         evidence += f"; its loss is {losses.donor:.3f}, compared with {losses.own:.3f}"
-        if losses.donor > with_margin(losses.own, NON_IID_MARGIN if view.run.exchange.non_iid else CLEAR_MARGIN):
+        if losses.donor > with_margin(losses.own, NON_IID_MARGIN if view.run.non_iid else CLEAR_MARGIN):
             return Decision(False, "worse", evidence)
         if group.min_gain is not None and with_margin(losses.donor, group.min_gain) >= losses.own:
             return Decision(False, "unproven", f"only a lower loss could confirm the claim that {evidence}")

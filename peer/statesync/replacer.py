@@ -32,7 +32,7 @@ from peer.replica.state import State, describe_mismatch, is_statistic, shapes_of
 from peer.replica.temporary_copy import temporary_copy
 from peer.replica.validator import Validator
 from peer.run.amendment import Rollback
-from peer.statesync.replacement import Decision, Group, Losses, SwarmView, decide_replacement
+from peer.statesync.replacement import Decision, Group, Losses, RunTerms, SwarmView, decide_replacement
 from peer.system.home import Home
 from peer.system.units import duration
 
@@ -101,8 +101,17 @@ class StateReplacer:
     def view(self) -> SwarmView:
         """The input of the replacement rule, without any other peers."""
         replica = self.replica
+        run = replica.run
         return SwarmView(
-            replica.run,
+            RunTerms(
+                run.rounds,
+                run.tokens,
+                run.round_seconds,
+                run.limits,
+                bool(run.organizer),
+                run.exchange.non_iid,
+                run.unit,
+            ),
             replica.clock.amendment,
             replica.summary,
             others={},

@@ -12,7 +12,7 @@ from itertools import combinations, islice, pairwise, permutations, product
 from typing import NamedTuple
 
 from peer.errors import ConfigError
-from peer.run.definition import MIN_ROUNDS
+from peer.net.records.token_count import MIN_ROUNDS
 from tests.histories.faults import Amend, Error, FullDisk, LostDisk, Partition
 from tests.histories.history import History, Life
 from tests.histories.intruder import Intrusion

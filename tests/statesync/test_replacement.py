@@ -9,18 +9,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peer.net.records.fingerprint import SIZE, Fingerprint
-from peer.net.records.summary import StateSummary
+from peer.net.records.summary import RoundLimits, StateSummary
 from peer.net.records.validation import Validation
 from peer.run.access import AccessList
 from peer.run.amendment import Amendment, Rollback
-from peer.run.definition import ExchangeConfig, Run
-from peer.statesync.replacement import Losses, SwarmView, decide_replacement, find_candidates
+from peer.statesync.replacement import Losses, RunTerms, SwarmView, decide_replacement, find_candidates
 
 LAG, ROUNDS, BUDGET = 4, 1000, 10**6
 START_S = 1e9
-RUN = Run(
-    "rule", rounds=ROUNDS, round_seconds=1, tokens=BUDGET, exchange=ExchangeConfig(max_lag=LAG), organizer="0" * 64
-)
+RUN = RunTerms(ROUNDS, BUDGET, 1.0, RoundLimits(LAG, 1.0), has_organizer=True, non_iid=False, unit="steps")
 FRESH = StateSummary(weights="initial", init_hash="a")
 INITIAL_LOSS = 5.5
 

@@ -21,6 +21,12 @@ It leaves room for a GPU among CPUs that are ten times slower. A peer that is ho
 the others, unless the run's `max_speed` says that such devices are expected.
 """
 
+MIN_ROUNDS = 20
+"""Approximate minimum number of rounds in a run with a token budget or a duration.
+
+If a run would otherwise have fewer rounds, the rounds are shortened to reach this minimum.
+"""
+
 MAX_GROWTH = 32.0
 """Multiple of its mean speed so far that a swarm is believed to have had while a peer was away."""
 
