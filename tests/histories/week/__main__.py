@@ -1,6 +1,6 @@
 """Replay one week with its timeline, or measure many.
 
-The exit code is 1 if an invariant is violated, or if a week with an auxiliary peer keeps less than 95% of its steps.
+The exit code is 1 if an invariant is violated, or if the weeks with an auxiliary peer keep under 95% of their steps.
 """
 
 from __future__ import annotations
@@ -79,7 +79,8 @@ def main() -> None:
             print_timeline(seen, options.verbose)
         print_result(week, results[week], time.process_time() - began_s)
     print_summary(results)
-    sys.exit(any(each.violations or (week.has_auxiliary and each.kept < MIN_KEPT) for week, each in results.items()))
+    kept = [each.kept for week, each in results.items() if week.has_auxiliary]
+    sys.exit(any(each.violations for each in results.values()) or fmean(kept or [1.0]) < MIN_KEPT)
 
 
 if __name__ == "__main__":

@@ -2,11 +2,40 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
-from tests.histories.week.invariants import judge
-from tests.histories.week.schedule import Departure, Session, Volunteer, Week
+from tests.histories.week.invariants import INVARIANTS, MIN_KEPT, judge
+from tests.histories.week.schedule import HABITS, Departure, Session, Volunteer, Week, generate
 from tests.histories.week.world import run_week
+
+MIN_CASES = {
+    0: (300, 100, 3, 4, 3),
+    7: (600, 500, 2, 0, 0),
+    8: (400, 40, 2, 5, 4),
+    14: (400, 40, 2, 3, 3),
+    1002: (500, 1500, 4, 2, 1),
+}
+"""For each seed, the number of situations to which each of the `INVARIANTS` must apply."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", MIN_CASES)
+def test_a_week_loses_no_work(seed: int) -> None:
+    week = generate(seed)
+    result = judge(run_week(week))
+    assert not result.violations, f"replay the week with: python -m tests.histories.week {seed}"
+    assert result.kept >= MIN_KEPT or not week.has_auxiliary
+    assert result.cases >= Counter({each.__name__: n for each, n in zip(INVARIANTS, MIN_CASES[seed], strict=True)})
+
+
+def test_the_tested_weeks_cover_every_habit_and_kind_of_run() -> None:
+    weeks = [generate(seed) for seed in MIN_CASES]
+    assert {habit for each in weeks for habit in each.habits} == set(HABITS)
+    assert {each.validation for each in weeks} == {"none", "own", "shared"}
+    for option in ("has_auxiliary", "non_iid", "tokens"):
+        assert {bool(getattr(each, option)) for each in weeks} == {False, True}
 
 
 def test_tracers_count_the_steps_of_a_lone_peer_across_a_restart() -> None:
