@@ -73,7 +73,7 @@ BOOTSTRAP_TIMEOUT_S = 30.0
 """Time after which a new peer that reaches no bootstrap node goes on without one."""
 
 MIN_SUSPEND_S = 30.0
-"""Shortest jump of the system clock that counts as a suspend."""
+"""Shortest suspend after which a peer looks for the latest model before it trains on."""
 
 INVITATION_TIMEOUT_S = 45.0
 """Time after which an invited peer reports that no member has confirmed its invitation. It keeps asking."""
@@ -378,9 +378,9 @@ class Node:
         counted_bytes = 0
         try:
             while True:
-                offset_s = runtime.time() - runtime.monotonic()  # The monotonic clock stops during a suspend.
+                slept_s = runtime.uptime() - runtime.monotonic()
                 await asyncio.sleep(TICK_S)
-                self._notice_suspend(runtime.time() - runtime.monotonic() - offset_s)
+                self._notice_suspend(runtime.uptime() - runtime.monotonic() - slept_s)
                 if self.home.lost:
                     raise self.home.removed()
                 self.home.renew_lock()

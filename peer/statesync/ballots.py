@@ -12,9 +12,10 @@ from peer.errors import ProtocolError, Unreachable
 from peer.membership.member_list import MemberList
 from peer.net.records.liveness import LIFE_S, is_fresh
 from peer.net.records.member import Member
-from peer.net.records.summary import RoundLimits, StateSummary
+from peer.net.records.summary import StateSummary
 from peer.net.wire.peer_pb2 import Message, SummaryRequest
 from peer.replica.replica import Replica
+from peer.statesync.replacement import compare_work
 from peer.system import runtime
 from peer.system.tasks import task_group
 
@@ -22,8 +23,11 @@ MAX_ASKED = 16
 """Number of voters that are called. The others vote with their records, because a call may need a relay."""
 
 TIMEOUT_S = 15.0
-GRACE_S = 2.0
-"""Time after which a call is given up if it could add nothing to the answers so far, because the callee may be dead."""
+MIN_GRACE_S, MAX_GRACE_S = 2.0, 6.0
+"""Bounds on the wait for members that may be dead, and have nothing new to offer. It is otherwise a tenth of a round.
+
+A member that misses it is not used as a donor, so the upper bound leaves time to connect through a relay.
+"""
 
 
 class Ballots(NamedTuple):
@@ -46,10 +50,10 @@ async def collect_ballots(members: MemberList, replica: Replica) -> Ballots:
     records = sorted(read_ballots(members, replica), key=lambda each: (not is_fresh(each, members.now()), -each.round))
     asked = records[:MAX_ASKED]
     began_s = runtime.monotonic()
-    answers = await _request_summaries(members, asked, replica.limits)
+    answers = await _request_summaries(members, asked, replica)
     # If the requests took a long time, the earliest responses are outdated and must be requested again.
     if runtime.monotonic() - began_s > max(1.0, replica.status.round_s):
-        answers = await _request_summaries(members, answers, replica.limits)
+        answers = await _request_summaries(members, answers, replica)
     fresh = {each.peer_id: each for each in read_ballots(members, replica) if is_fresh(each, members.now())}
     silent = {each.peer_id: replace(fresh[each.peer_id], addresses=()) for each in asked if each.peer_id in fresh}
     return Ballots(list((fresh | silent | {each.peer_id: each for each in answers}).values()), answers)
@@ -68,7 +72,7 @@ def extrapolate(member: Member, seconds: float, replica: Replica) -> Member:
     return member.with_summary(replace(summary, round=summary.round + rounds, tokens=tokens))
 
 
-async def _request_summaries(members: MemberList, voters: Sequence[Member], limits: RoundLimits) -> list[Member]:
+async def _request_summaries(members: MemberList, voters: Sequence[Member], replica: Replica) -> list[Member]:
     async def ask(voter: Member) -> Member | None:
         with suppress(Unreachable, ProtocolError, TimeoutError):
             async with asyncio.timeout(TIMEOUT_S):
@@ -80,14 +84,15 @@ async def _request_summaries(members: MemberList, voters: Sequence[Member], limi
     def is_redundant(voter: Member) -> bool:
         if not is_fresh(voter, members.now()):
             return bool(answers)
-        return any(limits.are_near(voter.round, each.round) for each in answers)
+        return any(compare_work(voter.summary, each.summary, replica.limits.max_lag) <= 0 for each in answers)
 
+    grace_s = min(max(replica.status.round_s / 10, MIN_GRACE_S), MAX_GRACE_S)
     answers: list[Member] = []
     async with task_group() as group:
         calls = {group.create_task(ask(each)): each for each in voters}
         pending = set(calls)
         while not all(is_redundant(calls[each]) for each in pending):
-            _, pending = await asyncio.wait(pending, timeout=GRACE_S)
+            _, pending = await asyncio.wait(pending, timeout=grace_s)
             answers = [answer for each in calls if each not in pending and (answer := each.result())]
         for call in pending:
             call.cancel()

@@ -29,7 +29,7 @@ main()
 
 STUBBORN = """
 from peer.statesync import sync
-sync.find_groups = lambda view: []
+sync.find_candidates = lambda view: []
 from peer.cli.main import main
 main()
 """
