@@ -301,7 +301,7 @@ class StateReplacer:
             # With different data, the others may have forgotten all that this peer's model knows about its own.
             losses = Losses(max(own_loss, self._untrained_loss or own_loss), donor_loss)
             # A newcomer has nothing to lose, and an honest swarm may have overfitted, or never seen data like its own.
-            if view.needs_state and donor_loss > own_loss and (is_confirmed or view.run.exchange.non_iid):
+            if view.needs_state and donor_loss > own_loss and (is_confirmed or view.run.non_iid):
                 losses = None
         decision = decide_replacement(view, group, losses)
         if decision.replaces and donor_loss is not None:
