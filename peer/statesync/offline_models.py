@@ -11,12 +11,11 @@ from cachetools import LRUCache
 
 from peer.events import Alarm, Event
 from peer.membership.member_list import MemberList
-from peer.net.records.liveness import LIFE_S, is_fresh
+from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Member
 from peer.net.records.summary import RoundLimits, StateSummary
 from peer.replica.replica import Replica
 from peer.statesync.replacement import compare_work
-from peer.system.units import duration
 
 CHECK_S, CHECKS_PER_LOOKUP = 20.0, 15
 """Interval at which the last records are compared with the models that are online, and how often they are reused."""
@@ -88,12 +87,11 @@ class OfflineModelAlarm:
     def _describe(self, holder: Member) -> str:
         access = self._members.amendment.access
         name = access.invited.get(holder.peer_id, f"peer {holder.peer_id[:8]}")
-        away_s = max(0.0, self._members.now() + LIFE_S - holder.expires_s)
-        detail = (
-            f"{name} went offline {duration(away_s)} ago with a model that is ahead (round {holder.round}, and this "
-            f"peer is at round {self._replica.status.round}), so the work on one of the two will be lost. Ask them to "
-            "come online until this peer has caught up"
-        )
+        if holder.summary.generation > self._replica.status.generation:
+            problem = "the weights of the organizer's rollback, so this peer's work will be lost"
+        else:
+            problem = f"a model that has more work (round {holder.round}), so the work on one of the two will be lost"
+        detail = f"{name} is offline with {problem}. Ask them to come online until this peer has caught up"
         if access.auxiliaries:
             detail += ", and ask the organizer to check the auxiliary peer"
         elif self._replica.run.organizer:
