@@ -13,7 +13,7 @@ from peer.events import Alarm, Event
 from peer.membership.member_list import MemberList
 from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Member
-from peer.net.records.summary import RoundLimits, StateSummary
+from peer.net.records.summary import RoundLimits, StateSummary, outclasses
 from peer.replica.replica import Replica
 from peer.statesync.replacement import compare_work
 
@@ -31,7 +31,7 @@ def find_offline_model(
     def is_ahead(one: StateSummary, other: StateSummary) -> bool:
         if one.generation != other.generation:
             return one.generation > other.generation
-        if compare_work(one, other, limits.max_lag) <= 0:
+        if compare_work(one, other, limits.max_lag) <= 0 or outclasses(other.validation, one.validation):
             return False
         # The last rounds of a large swarm that has left together may hold far more work than average ones.
         work_per_s = sum(each.summary.work_weight**2 for each in records if limits.are_near(each.round, one.round))
