@@ -33,11 +33,11 @@ The threshold is `MIN_PROGRESS` times the size of the exchange, capped at `MIN_P
 threshold prevents a partner from occupying an exchange slot by sending data very slowly.
 """
 
-FRAME_S = 0.25
+FRAME_S = 0.125
 """Time in which the allowance pays for one frame, in seconds.
 
 A busy machine handles only a few dozen messages per second. With shorter frames, that would be measured as a low
-bandwidth, which would shrink the frames further.
+bandwidth, which would shrink the frames further. Longer ones lower the throughput at a high latency.
 """
 
 MIN_FRAME_BYTES = 2 * 1024
