@@ -445,6 +445,7 @@ class Node:
             if parts.replica.status.revision != revision:
                 queue.send("start", partial(parts.replica.clock.record_start, self.members.now()))
                 parts.averager.matchmaker.retry_partners()
+                await parts.ending.recognize_final_model()
 
     async def _check_start(self) -> None:
         """Make sure that the signed start allows the progress of the organizer's peer, and of those just ahead."""
