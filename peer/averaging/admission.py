@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Collection, Sequence
 from functools import partial
 from statistics import median_low
+from typing import NamedTuple
 
 from cachetools import FIFOCache
 
@@ -37,6 +38,9 @@ FASTER_RATIO = 1.5
 MAX_REPORTS, RECENT_REPORTS = 512, 33
 """Number of members whose accusations an auxiliary peer keeps, and the number whose progress it follows."""
 
+REPORT_ROUNDS, MIN_REPORT_S = 2, 5.0
+"""A member's progress counts for this many rounds after its offer, and for at least this many seconds."""
+
 MAX_SERVED_RATIO, SHARE_PERIOD_S = 3.0, 60.0
 """In each period, an auxiliary peer gives a member at most one sweep plus this multiple of the median member's slices.
 
@@ -46,6 +50,14 @@ Only the members that it serves in the same period count, so those that have lef
 NO_BUDGET = Refusal("budget", "no bandwidth to spare; retry later")
 CROWDED = Refusal("busy", "the offered slices are in too many other exchanges; retry later")
 SUSPECTED = Refusal("suspected", "this peer and several members find each other's deltas harmful; try another peer")
+
+
+class _Received(NamedTuple):
+    """A report, with the revision of this peer's state and the time at which it has arrived."""
+
+    report: Report
+    revision: int
+    time_s: float
 
 
 class Admission:
@@ -129,7 +141,7 @@ class AuxiliaryAdmission(Admission):
         self, members: MemberList, replica: Replica, stats: ExchangeStats, exchanges: OpenExchanges, pacer: Pacer
     ) -> None:
         super().__init__(members, replica, stats, exchanges, pacer)
-        self._reports = FIFOCache[str, tuple[int, Report]](MAX_REPORTS)  # with the revision of this peer's state
+        self._reports = FIFOCache[str, _Received](MAX_REPORTS)
         self._suspects: set[str] = set()
         self._period_end_s = runtime.monotonic()
 
@@ -139,11 +151,13 @@ class AuxiliaryAdmission(Admission):
         replica = self._replica
         if check_offer(offer, replica.run.run_id, replica.summary, replica.limits.max_lag, self._pacer.slices) is None:
             summary = StateSummary.from_wire(offer.summary)
-            if not self._find_holders() - {partner}:
+            if not self._find_current().keys() - {partner}:
                 # This is queued before the partner's delta.
                 replica.queue.post(partial(replica.rely_on, partner))
             if self._members.is_possible(summary):
-                self._reports[partner] = replica.status.revision, Report.of(offer, summary)
+                self._reports[partner] = _Received(
+                    Report.of(offer, summary), replica.status.revision, runtime.monotonic()
+                )
 
     def observe(self) -> Collection[str]:
         """Pass the median report on to the replica, and return the ids of the members that are declined as harmful."""
@@ -151,12 +165,11 @@ class AuxiliaryAdmission(Admission):
         replica = self._replica
         online = {each.peer_id for each in members.trainers if is_fresh(each, members.now())}
         reports = {name: each for name, each in self._reports.items() if name in online}
-        self._suspects = find_suspects({name: report.accused for name, (_, report) in reports.items()}, members.count)
+        self._suspects = find_suspects({name: each.report.accused for name, each in reports.items()}, members.count)
         revision = replica.status.revision
-        holders = self._find_holders() - self._suspects
-        recent = [each for name, each in reports.items() if each[0] == revision and name in holders]
-        if recent:
-            median = median_report([report for _, report in recent[-RECENT_REPORTS:]])
+        current = [each for name, each in self._find_current().items() if name not in self._suspects]
+        if recent := [each.report for each in current if each.revision == revision]:
+            median = median_report(recent[-RECENT_REPORTS:])
             replica.queue.send("report", partial(self._follow, median, len(recent), revision))
         return self._suspects
 
@@ -185,12 +198,14 @@ class AuxiliaryAdmission(Admission):
         """Return how long an initiator should wait after its offer has been declined."""
         return min(self._pacer.refill_s(False), LONGEST_REST_S) if refusal is NO_BUDGET else 0.0
 
-    def _find_holders(self) -> set[str]:
-        """Return the ids of the members that are online, and whose last offers fit this peer's round."""
-        status = self._replica.status
-        online = {each.peer_id for each in self._members.trainers if is_fresh(each, self._members.now())}
-        rounds = {name: report.round for name, (_, report) in self._reports.items() if name in online}
-        return {name for name, round in rounds.items() if self._replica.limits.are_near(round, status.round)}
+    def _find_current(self) -> dict[str, _Received]:
+        """Return the reports of the members that average with this peer. One that has stopped must not hold it back."""
+        replica = self._replica
+        since_s = runtime.monotonic() - max(MIN_REPORT_S, REPORT_ROUNDS * replica.status.round_s)
+        absent = self._members.quorum.absent
+        recent = {name: each for name, each in self._reports.items() if each.time_s > since_s and name not in absent}
+        round = replica.status.round
+        return {name: each for name, each in recent.items() if replica.limits.are_near(each.report.round, round)}
 
     def _follow(self, report: Report, reporters: int, revision: int) -> None:
         if self._replica.revision == revision:  # The report concerns a state that has not been replaced since.
