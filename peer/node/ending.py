@@ -291,7 +291,7 @@ class Ending:
     def _announce(self) -> None:
         if self._replica.status.has_run_ended:
             logger.info("all rounds are done; running the final averaging")
-        else:
+        elif not self._replica.is_auxiliary:
             logger.info(
                 "the loop ended; running the final averaging until the other peers have finished too. To leave "
                 "instead, press Ctrl-C, or call swarm.stop() after the loop"

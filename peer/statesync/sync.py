@@ -71,7 +71,7 @@ class StateSync:
     Attributes:
         is_busy: Whether `poll` is downloading or measuring a state.
         has_met_swarm: Whether a member has answered the last poll, and no model was left to download.
-        obstacle: The reason if this peer has rejected the last model that it measured, or else an empty string.
+        obstacle: The reason if this peer has rejected a model or has had its own rejected, or else an empty string.
     """
 
     def __init__(self, members: MemberList, replacer: StateReplacer, home: Home, events: EventLog) -> None:
@@ -170,6 +170,9 @@ class StateSync:
         records = read_ballots(self._members, self._replica)
         view = self._view(records)
         self._keep_pace(view)
+        if rejections := view.count_rejections([self._members.peer_id], view.own):
+            advice = "" if self._run.exchange.non_iid else f". {NON_IID_ADVICE}"
+            self.obstacle = f"this peer's model was measured as worse by {counted(rejections, 'other peer')}{advice}"
         if not (candidates := self._find_candidates(view)):
             self._has_waited_in_vain = False
             self._set_rejected(())
@@ -366,7 +369,7 @@ class StateSync:
         elif not decision.replaces and decision.reason != "unmeasured":
             suspects = group.holders if group and candidate.is_confirmed else candidate.sources
             self._reject(suspects, is_certain=candidate.is_confirmed or len(suspects) == 1)
-            if decision.reason in ("worse", "non-finite") and not view.needs_state:
+            if decision.reason in ("worse", "non-finite"):
                 self._set_rejected(group.holders if group else suspects)
         return decision
 
