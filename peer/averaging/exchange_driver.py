@@ -33,7 +33,7 @@ The threshold is `MIN_PROGRESS` times the size of the exchange, capped at `MIN_P
 threshold prevents a partner from occupying an exchange slot by sending data very slowly.
 """
 
-FRAME_S = 0.125
+FRAME_S = 0.17
 """Time in which the allowance pays for one frame, in seconds.
 
 A busy machine handles only a few dozen messages per second. With shorter frames, that would be measured as a low
