@@ -348,7 +348,8 @@ def _add_exchange(status: Status, record: EventRecord) -> None:
     status.last_exchange = record["time"]
     _add_bytes(status, record)
     _add_upload(status, record)
-    status.peers = max(status.peers, 1)  # The partner may not be in the member list yet.
+    if not status.auxiliaries:
+        status.peers = max(status.peers, 1)  # The partner may not be in the member list yet.
     for name in ("up_bits_per_s", "allowance_bits_per_s", "rtt_s", "delta_norm"):
         if record.get(name) is not None:
             setattr(status, name, record[name])

@@ -48,7 +48,7 @@ class FinalCheck:
                 f"OUT --checkpoint best{self._home.option} (in Python, load '{best.path / checkpoint_list.WEIGHTS}')"
             )
         else:
-            advice = "No checkpoint is much better; check the data and the learning rate, and start a new run"
+            advice = "No checkpoint here is much better; ask the others, and check the data and the learning rate"
         return f"{problem}. {advice}" if is_ruined else ""
 
     @property

@@ -72,6 +72,9 @@ TICK_S = 1.0
 BOOTSTRAP_TIMEOUT_S = 30.0
 """Time after which a new peer that reaches no bootstrap node goes on without one."""
 
+LONG_SYNC_S = 10.0
+"""Time after which a peer that is still catching up checks whether an even further model is offline."""
+
 MIN_SUSPEND_S = 30.0
 """Shortest suspend after which a peer looks for the latest model before it trains on."""
 
@@ -221,7 +224,8 @@ class Node:
         elif self._parts.ending.is_confirmed:
             return False
         else:
-            alarms = [self._parts.offline_alarm.run()] if is_trained else []  # A download takes many minutes.
+            # A download can take many minutes, and the alarm must not wait for it.
+            alarms = [self._parts.offline_alarm.run(LONG_SYNC_S)] if is_trained else []
             async with background(*alarms):
                 is_replaced = await sync.catch_up()
             if not is_replaced:

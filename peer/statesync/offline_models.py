@@ -51,11 +51,12 @@ class OfflineModelAlarm:
         self._is_on = False
         self._partner_rounds = LRUCache[str, int](MAX_PARTNERS)  # at which each member last shared this peer's model
 
-    async def run(self) -> None:
-        """Check at once, and then periodically until cancelled.
+    async def run(self, delay_s: float = 0.0) -> None:
+        """Check after a delay, and then periodically until cancelled.
 
         An alarm that is still on is logged again, because the status ignores one that precedes the `start` event.
         """
+        await asyncio.sleep(delay_s)
         records: list[Member] = []
         for checks in itertools.count():
             # After a suspend, the first lookup may fail. Reused records make members that are online look offline.
@@ -87,6 +88,11 @@ class OfflineModelAlarm:
     def _describe(self, holder: Member) -> str:
         access = self._members.amendment.access
         name = access.invited.get(holder.peer_id, f"peer {holder.peer_id[:8]}")
+        if holder.summary.is_final:
+            return (
+                f"{name} has finished at round {holder.round} and is offline, so this peer's work is not part of the "
+                "final model. To get that model, ask them to come online with: peer join --serve"
+            )
         if holder.summary.generation > self._replica.status.generation:
             problem = "the weights of the organizer's rollback, so this peer's work will be lost"
         else:
