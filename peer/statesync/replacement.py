@@ -223,6 +223,8 @@ def _is_ahead(view: SwarmView, group: Group) -> bool:
     theirs = group.summary
     if own.generation < view.generation or own.weights != theirs.weights:
         return view.needs_state
+    if theirs.is_final and view.progress(own) >= 1:
+        return True  # Both have done all the work that the run asks for.
     if view.can_average(own, theirs):
         return theirs.is_final
     if view.run.limits.are_near(own.round, theirs.round) and own.init_hash == theirs.init_hash:

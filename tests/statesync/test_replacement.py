@@ -97,6 +97,7 @@ CASES = {
     "a newcomer and one false rejection": (view(FRESH, at(90), REJECTING), BETTER, 90),
     "a missed end": (view(at(998), final(1.0), final(1.0)), (2.0, 2.1), ROUNDS),
     "an end that only the auxiliary peer has seen": (view(at(9), at(9), final(1.0), servers="1"), SAME, ROUNDS),
+    "a second end with more rounds": (view(worked(900, BUDGET), replace(final(1.0, 800), tokens=BUDGET)), SAME, 800),
     "an end with less work": (view(worked(900, 500_000), final(1.0)), None, NO_DOWNLOAD),
     "an empty hash among the donors": (view(FRESH, at(9, init_hash=""), at(20), at(20)), None, 20),
     "missing initial weights": (view(replace(FRESH, weights="missing"), FRESH), None, 0),
