@@ -73,6 +73,7 @@ def test_a_delta_is_applied_by_both_sides_once_it_has_arrived(make_swarm: MakeSw
     def simulate(exchanges: int) -> list[list[Tensors]]:
         experiment = make_experiment("peerloom", exchanges, peers=2)
         run = replace(experiment.run, inner=replace(experiment.run.inner, lr=1e-6, weight_decay=0.0))
+        run = replace(run, outer=replace(run.outer, lag_rounds=10.0))  # It would follow the rate of exchanges.
         swarm = trust_fully(make_swarm(make_world(replace(experiment, run=run), Links((Link(latency_s=0.45),) * 2))))
         swarm.peers[1].start_hooks.append(lambda: shift(swarm.peers[1].replica.state))
         history = []
