@@ -150,9 +150,10 @@ class HealthMonitor:
         is_idle = is_expected and averager.counts.exchanges == self._exchanges
         self._exchanges = averager.counts.exchanges
         self._idle_s = self._idle_s + interval_s if is_idle else 0.0
+        round_s = max(status.round_s, components.replica.run.round_seconds or 0.0)  # A budget shortens the last round.
         if not is_idle:
             self._set_alarm("no-exchanges", "", "the no-exchanges alarm has been cleared")
-        elif self._idle_s > max(MIN_IDLE_S, IDLE_ROUNDS * max(status.round_s, averager.interval_s)):
+        elif self._idle_s > max(MIN_IDLE_S, IDLE_ROUNDS * max(round_s, averager.interval_s)):
             detail = f"no exchange for {duration(self._idle_s)} with {counted(online, 'other peer')} online"
             is_apart = all(check_partner(components.replica.summary, each.summary) for each in self._members.live)
             obstacle = (is_apart and components.sync.obstacle) or averager.obstacle
