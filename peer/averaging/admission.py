@@ -124,9 +124,11 @@ class Admission:
     def _is_early(self, partner: str, offer: Offer) -> bool:
         """Return whether a partner's turn has not come yet, in which case it is served only from spare bandwidth.
 
-        Its turn comes later the less it contributes.
+        Its turn comes later the less it contributes, except in the final averaging, which every peer needs.
         """
         ratio = self._replica.cap_weight(offer.summary.work_weight) / self._replica.work_weight
+        if self._replica.status.has_run_ended:
+            ratio = 1.0
         weight = min(1.0, self._stats.relative_weight(partner, ratio))
         turns = min(MAX_TURNS, len(self._members.live) // 2, self._stats.counts.exchanges)
         return round(weight * self._stats.table.exchanges_since(partner)) < turns
