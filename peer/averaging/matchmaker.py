@@ -84,6 +84,8 @@ class Matchmaker:
 
     def record_traffic(self, exchange: Exchange) -> None:
         """Record what an exchange has uploaded. An auxiliary peer that fails has had the turn that was meant for it."""
+        if exchange.applied and exchange.is_relayed is not None:
+            self._table.touch(exchange.partner).is_relayed = exchange.is_relayed
         if exchange.applied or exchange.is_auxiliary:
             size_bytes = exchange.bytes[0] if exchange.applied else exchange.reserved_bytes
             self._uploads.append((exchange.is_auxiliary, size_bytes))
@@ -142,4 +144,7 @@ class Matchmaker:
     def _can_offer_to(self, member: Member) -> bool:
         exchanges = self._exchanges
         partner = member.peer_id
+        is_dialed = self._members.network.reachability.route in ("direct", "mapped")
+        if is_dialed and not member.is_dialed and self._table.get(partner).is_relayed:
+            return False  # The partner's own offers need no relay.
         return not exchanges.unanswered(partner) and exchanges.slice_quota(partner, list(exchanges)) > 0

@@ -77,6 +77,7 @@ class Partner:
         waiting_since: Number of exchanges that this peer had completed when the partner first became a neighbor.
         chosen_record: Its latest record, while it is a neighbor that this peer has chosen.
         accepted_at: Number of exchanges at its latest offer, while it is a neighbor that has chosen this peer.
+        is_relayed: Whether the last stream that this peer has opened to it went through a relay.
         served_slices: Number of slices that this peer, as an auxiliary peer, has granted it in the current period.
     """
 
@@ -87,6 +88,7 @@ class Partner:
     waiting_since: int | None = None
     chosen_record: Member | None = None
     accepted_at: int | None = None
+    is_relayed: bool = False
     served_slices: int = 0
 
     @property
