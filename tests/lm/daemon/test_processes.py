@@ -141,6 +141,7 @@ def test_a_daemon_that_is_cut_off_exits_with_1_and_says_what_to_do(swarm: Proces
     ann = swarm.join("ann")
     swarm.join("ben")
     swarm.wait_for_exchanges("ann")
+    swarm.until(lambda: swarm.events("ann", "round"))  # She answers offers before she has read his record.
     swarm.kill("ben")
     swarm.kill("bootstrap")
     assert ann.wait(DEADLINE_S) == 1
