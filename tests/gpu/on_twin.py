@@ -39,11 +39,13 @@ from tests.lm.local_training import LocalPeer, assert_equal, sequences, tiny
 from tests.simulation.simulate_command import write_grid
 from tests.support.memory_swarm import MemorySwarm, real_time_run
 from tests.support.second_device import twin
-from tests.support.second_device.twin import CARD, COUNTS
+from tests.support.second_device.twin import CARD, COUNTS, leave_free
 
 GPU: Any = twin
 SEED = bytes(16)
 RUN = real_time_run(rounds=10_000, exchange=ExchangeConfig(per_round=0))
+TOO_LITTLE_BYTES = 400 << 20
+"""Free memory with which a tiny model trains, but all of its state is offloaded."""
 SMALL = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "vocab_size": 257}
 QWEN3 = SMALL | {"model_type": "qwen3", "num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 8}
 
@@ -218,7 +220,8 @@ async def test_running_out_of_memory_in_exchanges_only_postpones_them(tmp_path: 
 
     run, training_stream = real_time_run(rounds=10**6), GPU.current_stream()
     swarm = MemorySwarm(tmp_path, replace(run, exchange=replace(run.exchange, codec=codec)))
-    CARD.before_op, CARD.free_bytes = allocate, 0  # so all state is offloaded, too
+    CARD.before_op = allocate
+    leave_free(TOO_LITTLE_BYTES)
     swarm.join("ann")
     swarm.join("ben")
     await swarm.until(lambda: any("out of memory" in each["detail"] for each in swarm.events("ann", "skip")))
@@ -237,7 +240,8 @@ async def test_a_daemon_validates_replaces_its_state_and_recovers_from_nan(
 ) -> None:
     monkeypatch.setattr("peer.replica.validator.VALIDATION_SHARE", math.inf)
     monkeypatch.setattr("peer.lm.daemon.setup.MAX_SEQUENCES", 4)
-    CARD.free_bytes *= not offloaded
+    if offloaded:
+        leave_free(TOO_LITTLE_BYTES)
     swarm = MemorySwarm(tmp_path, replace(RUN, inner_steps=2))
     await swarm.join("ann", rounds=30, device="cpu")
     await swarm.join("ben", rounds=1)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -14,6 +13,7 @@ import pytest
 
 from tests.support.memory_swarm import real_time_run
 from tests.support.process_swarm import DEADLINE_S, run_peer
+from tests.support.second_device.machines import environment
 
 pytestmark = pytest.mark.slow
 
@@ -24,10 +24,9 @@ ROOT = Path(__file__).parents[2]
 def device_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Install the device in subprocesses, which must compute on it without races between streams."""
     log = tmp_path / "twin.log"
-    monkeypatch.setenv("PYTHONPATH", f"{ROOT / 'tests/support/second_device'}{os.pathsep}{ROOT}")
-    monkeypatch.setenv("TWIN_LOG", str(log))
+    for name, value in environment("desktop", tmp_path).items():
+        monkeypatch.setenv(name, value)
     monkeypatch.setenv("PEER_TEST_DEVICE", "twin")
-    monkeypatch.setenv("TORCHDYNAMO_DISABLE", "1")
     yield log
     assert set(log.read_text().splitlines()) == {"computed"}
 

@@ -3,49 +3,51 @@
 
 It raises on operations that mix devices, on CPU generators and on .numpy(). `COUNTS` records, per calling line: "sync"
 (the host would block), "op", "up" and "down" (bytes copied), and "race" (unsynchronized access from two streams, at
-least one of which writes). In the named packages, "cuda" is rewritten to "twin" on import, so that their CUDA branches
-run and `--device auto` selects it.
+least one of which writes). Tensors take memory from the cards of `CARD`, a `machines.Machine` that is shared with the
+other processes of a test.
 
 It cannot be uninstalled, so tests use it in subprocesses: `sitecustomize.py` installs it whenever this folder is on
-PYTHONPATH. Subprocesses append their races, and "computed" at their first matrix product, to the file TWIN_LOG.
-`CARD.before_op` is called with the name of each operation and may raise. So may `CARD.on_allocation`, which is called
-for each operation that needs new memory on the device, before that operation has had any effect.
+PYTHONPATH. Subprocesses append to the file TWIN_LOG their races, "spilled" if the card overflows, and "computed" at
+their first matrix product. `CARD.before_op` is called with the name of each operation and may raise. So may
+`CARD.on_allocation`, which is called for each operation that needs new memory on the device, before that operation has
+had any effect. If `CARD.has_values` is False, new tensors take memory but nothing is computed, so large models can run.
 
-It does not model speed, compilation, NCCL, real memory limits, pinned memory, reuse of freed memory across streams, or
-CUDA kernels. Its rules are based on knowledge of CUDA, not on measurements.
+It does not model speed, compilation, NCCL, fragmentation, the workspaces of libraries, reuse of freed memory across
+streams, or CUDA kernels. Its rules are based on knowledge of CUDA, not on measurements.
 """
 
 from __future__ import annotations
 
 import os
-import re
 import sys
 import threading
 from collections import Counter, defaultdict
 from contextlib import contextmanager
 from functools import cache, partial
-from importlib.machinery import SourceFileLoader
 from types import SimpleNamespace
 
 import torch
 from torch.utils import _foreach_utils, backend_registration
 from torch.utils._pytree import tree_leaves, tree_map
 
+from tests.support.second_device import machines
+
 NAME = "twin"
-CARD = SimpleNamespace(
-    capability=(8, 6), free_bytes=11 << 30, total_memory=12 << 30, uuid="none", before_op=lambda name: None
-)
-CARD.on_allocation = lambda name: None
+CARD = sys.modules["sitecustomize"].MACHINE
+CARD.before_op = CARD.on_allocation = lambda name: None
+CARD.has_values = True
 COUNTS: defaultdict[str, Counter[str]] = defaultdict(Counter)
 
 aten = torch.ops.aten
 _INDEXING = {aten.index, aten.index_put, aten.index_put_, aten._index_put_impl_}
 _WAITING = {aten._local_scalar_dense, aten.equal, aten.allclose, aten.nonzero, aten.masked_select, aten._unique2}
 _WAITING |= {aten._linalg_check_errors, aten._linalg_svd}
+_PRODUCTS = {aten.mm.default, aten.bmm.default, aten.addmm.default, aten.baddbmm.default}
 _FACTORIES = ["empty.memory_format", "empty_strided", "arange", "arange.start", "arange.start_step", "eye", "eye.m"]
 _HALF = ["linear", "addmm", "mm", "bmm", "baddbmm", "matmul", "scaled_dot_product_attention"]
 _FULL = ["layer_norm", "softmax.int", "log_softmax.int"]
-_packages, _libraries, _lock, _thread = {"__main__"}, [], threading.RLock(), threading.local()
+_PACKAGES = {"__main__", *sys.modules["sitecustomize"].PACKAGES}
+_libraries, _lock, _thread = [], threading.RLock(), threading.local()
 
 
 @cache
@@ -65,7 +67,7 @@ def _caller() -> str:
     frame = sys._getframe()
     while frame := frame.f_back:
         module = frame.f_globals.get("__name__", "")
-        if module.partition(".")[0] in _packages and frame.f_globals is not globals():
+        if module.partition(".")[0] in _PACKAGES and frame.f_globals is not globals():
             return f"{module}:{frame.f_lineno}"
     return "elsewhere"
 
@@ -117,21 +119,153 @@ class Stream:
             uses[self, writes] = self.clock[self], here
 
 
-_default = Stream()
+_defaults = [Stream(index) for index in range(machines.MAX_DEVICES)]
+
+
+def _index(device):
+    """Return the index of a device that is given in any form that torch.cuda accepts."""
+    index = device if isinstance(device, int) else torch.device(device or NAME).index or 0
+    if index >= CARD.count:
+        raise RuntimeError("CUDA error: invalid device ordinal")
+    return index
 
 
 def current_stream(device=None):
-    return getattr(_thread, "stream", _default)
+    chosen = getattr(_thread, "stream", None)
+    return chosen if chosen and _index(chosen.device) == _index(device) else _defaults[_index(device)]
 
 
 @contextmanager
 def stream(chosen):
-    before = current_stream()
+    before = getattr(_thread, "stream", None)
     _thread.stream = chosen or before
     try:
         yield
     finally:
         _thread.stream = before
+
+
+# ------------------------------------------------------------------ memory
+
+BLOCK_BYTES, SEGMENT_BYTES = 512, 2 << 20
+
+
+@cache
+def _entry(pid):
+    return machines.Entry()
+
+
+class Allocator:
+    """A caching allocator without fragmentation. It keeps freed memory until `empty_cache` is called."""
+
+    def __init__(self, index):
+        self.index = index
+        self.fraction = 1.0
+        self.allocated = self.reserved = self.max_allocated = self.max_reserved = 0
+
+    def allocate(self, size_bytes):
+        with _lock:
+            if self.allocated + size_bytes > self.reserved:
+                self._grow(_round_up(self.allocated + size_bytes, SEGMENT_BYTES))
+            self.allocated += size_bytes
+            self.max_allocated = max(self.max_allocated, self.allocated)
+
+    def _grow(self, reserved):
+        self._reserve(self.reserved)
+        fits = reserved - self.reserved <= machines.free_bytes(CARD, self.index)
+        is_capped = self.fraction < 1.0 and reserved > self.fraction * CARD.total_memory
+        if is_capped or not (fits or CARD.is_wsl):
+            raise torch.OutOfMemoryError(f"{'HIP' if CARD.architecture else 'CUDA'} out of memory.")
+        if not fits:
+            COUNTS["spill"][_caller()] += 1
+            _log_once("spilled")
+        self._reserve(reserved)
+
+    def _reserve(self, reserved):
+        self.reserved = reserved
+        self.max_reserved = max(self.max_reserved, reserved)
+        _entry(os.getpid()).hold(self.index, machines.CONTEXT_BYTES + reserved)
+
+    def free(self, size_bytes):
+        with _lock:
+            self.allocated -= size_bytes
+
+    def empty_cache(self):
+        with _lock:
+            if self.reserved:
+                self._reserve(_round_up(self.allocated, SEGMENT_BYTES))
+
+    def reset_peaks(self):
+        self.max_allocated = self.allocated
+        self.max_reserved = self.reserved
+
+    def mem_get_info(self):
+        with _lock:
+            self._reserve(self.reserved)  # This call creates a context.
+            own_free = CARD.total_memory - machines.CONTEXT_BYTES - self.reserved
+            return max(0, own_free if CARD.is_wsl else machines.free_bytes(CARD, self.index)), CARD.total_memory
+
+    def set_fraction(self, fraction):
+        if not (isinstance(fraction, float) and 0 <= fraction <= 1):
+            raise ValueError(f"Invalid fraction value: {fraction}")
+        self.fraction = fraction
+
+
+class PinnedMemory:
+    allocated = 0
+
+    def allocate(self, size_bytes):
+        with _lock:
+            if self.allocated + size_bytes > CARD.pinnable_bytes:
+                raise RuntimeError("CUDA error: out of memory")
+            self.allocated += size_bytes
+
+    free = Allocator.free
+
+
+class _Block:
+    """Memory that is returned together with the storage that refers to it."""
+
+    size_bytes = 0
+
+    def __init__(self, allocator, size_bytes):
+        self.allocator = allocator
+        allocator.allocate(size_bytes)
+        self.size_bytes = size_bytes
+
+    def __del__(self):
+        self.allocator.free(self.size_bytes)
+
+
+ALLOCATORS = [Allocator(index) for index in range(machines.MAX_DEVICES)]
+PINNED = PinnedMemory()
+
+
+def _round_up(size_bytes, unit):
+    return -(-size_bytes // unit) * unit
+
+
+def _account(numbers, index):
+    storage = numbers.untyped_storage()
+    size_bytes = _round_up(storage.nbytes(), BLOCK_BYTES)
+    if getattr(vars(storage).get("block"), "size_bytes", 0) != size_bytes:
+        storage.block = _Block(ALLOCATORS[index], size_bytes)
+
+
+def leave_free(size_bytes: int) -> None:
+    """Let the desktop take or release memory, so that the given amount of the first card is free."""
+    torch.twin.empty_cache()
+    torch.twin.mem_get_info()
+    CARD.desktop_bytes += machines.free_bytes(CARD, 0) - size_bytes
+
+
+def _pin(tensor):
+    tensor.untyped_storage().pinned = _Block(PINNED, 1 << (tensor.nbytes - 1).bit_length())
+    return tensor
+
+
+def is_pinned(tensor):
+    return "pinned" in vars(tensor.untyped_storage())
 
 
 # ------------------------------------------------------------------ tensors
@@ -142,9 +276,10 @@ class TwinTensor(torch.Tensor):
 
     __torch_function__ = torch._C._disabled_torch_function_impl
 
-    def __new__(cls, numbers):
+    def __new__(cls, numbers, index):
+        _account(numbers, index)
         layout = {"strides": numbers.stride(), "storage_offset": numbers.storage_offset(), "dtype": numbers.dtype}
-        self = torch.Tensor._make_wrapper_subclass(cls, numbers.shape, device=f"{NAME}:0", **layout)
+        self = torch.Tensor._make_wrapper_subclass(cls, numbers.shape, device=f"{NAME}:{index}", **layout)
         self.numbers = numbers
         return self
 
@@ -181,9 +316,7 @@ def _to_host(value):
     if isinstance(value, torch.Generator):
         raise RuntimeError(f"Expected a '{NAME}' device type for generator but found 'cpu'")
     if isinstance(value, torch.device) and value.type == NAME:
-        if value.index:
-            raise RuntimeError("invalid device ordinal")
-        return torch.device("cpu")
+        return torch.device("cpu" if CARD.has_values else "meta")
     return value.numbers if isinstance(value, TwinTensor) else value
 
 
@@ -198,10 +331,15 @@ def _run(op, *args, **kwargs):
     given, written = _tensors(named), {id(each) for each in written}
     on_host = [each for each in given if not isinstance(each, TwinTensor)]
     leaves = kwargs.get("device") is not None and kwargs["device"].type != NAME
+    cards = [each.device.index for each in given if isinstance(each, TwinTensor)]
+    index = _index(kwargs["device"]) if kwargs.get("device") is not None and not leaves else next(iter(cards), 0)
+    if len(set(cards)) > 1 and kind is not aten.copy_:
+        raise RuntimeError(f"Expected all tensors to be on the same device, but found {NAME}:0 and {NAME}:1 in {op}")
     waits = kind in _WAITING
     if (kind is aten.copy_ and on_host) or (kind is aten._to_copy and leaves):
         COUNTS["down" if isinstance(given[-1], TwinTensor) else "up"][_caller()] += given[-1].nbytes
-        waits = not named.get("non_blocking")
+        is_to_pageable = kind is aten.copy_ and args[0].is_cpu and not is_pinned(args[0])
+        waits = is_to_pageable or not named.get("non_blocking")
     elif kind in _INDEXING and isinstance(args[0], TwinTensor):
         waits = any(each.is_cpu or each.dtype is torch.bool for each in _tensors(args[1]))
     elif any(each.ndim or id(each) in written or "_fused_" in op.name() for each in on_host):
@@ -215,16 +353,16 @@ def _run(op, *args, **kwargs):
     is_staged = is_transfer and any(isinstance(each, TwinTensor) and not each.is_contiguous() for each in given)
     if is_staged or (returns_new and not (is_view or leaves)):
         CARD.on_allocation(kind.__name__)
-    result = op(*tree_map(_to_host, args), **tree_map(_to_host, kwargs))
+    result = _compute(op, *tree_map(_to_host, args), **tree_map(_to_host, kwargs))
     same = {id(_to_host(each)): each for each in given if id(each) in written}
 
     def back(value):
         if not isinstance(value, torch.Tensor) or leaves:
             return value
         if id(value) not in same:
-            return TwinTensor(value)
+            return TwinTensor(value, index)
         if same[id(value)].shape != value.shape:  # such as squeeze_
-            same[id(value)].data = TwinTensor(value)
+            same[id(value)].data = TwinTensor(value, index)
         return same[id(value)]
 
     result = tree_map(back, result)
@@ -232,10 +370,34 @@ def _run(op, *args, **kwargs):
         with _lock:
             made = _tensors(result)
             used = [each for each in given + made if isinstance(each, TwinTensor)]
-            current_stream().launch(used, written | set(map(id, made)))
+            current_stream(index).launch(used, written | set(map(id, made)))
+        _entry(os.getpid()).work(index)
     if waits:
-        current_stream().synchronize()
+        current_stream(index).synchronize()
     return result
+
+
+def _compute(op, *args, **kwargs):
+    """Run an operation on the CPU. Without values, whatever reaches the host is arbitrary."""
+    if not CARD.has_values:
+        if op is aten._local_scalar_dense.default:
+            return 1
+        if op is aten.copy_.default:
+            return args[0]
+        if op is aten._to_copy.default and kwargs.get("device") == torch.device("cpu"):
+            return torch.ones(args[0].shape, dtype=kwargs.get("dtype") or args[0].dtype)
+    if op in _PRODUCTS and {each.dtype for each in args} in ({torch.float16}, {torch.bfloat16}):
+        # Tensor cores accumulate in float32, which is also much faster on a CPU.
+        return op(*(each.float() for each in args), **kwargs).to(args[0].dtype)
+    return op(*args, **kwargs)
+
+
+def _attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False, **options):
+    """Like NVIDIA's fused kernels, do not store the attention matrix. The AMD card has no such kernel."""
+    if CARD.architecture or attn_mask is not None or dropout_p or query.shape != key.shape:
+        return aten.scaled_dot_product_attention(query, key, value, attn_mask, dropout_p, is_causal, **options)
+    fused = aten._scaled_dot_product_flash_attention_for_cpu
+    return fused(query, key, value, 0.0, is_causal, scale=options.get("scale"))[0]
 
 
 def _autocast(op, dtype, *args, **kwargs):
@@ -243,6 +405,7 @@ def _autocast(op, dtype, *args, **kwargs):
         eligible = isinstance(value, TwinTensor) and value.is_floating_point()
         return value.to(dtype or torch.get_autocast_dtype(NAME)) if eligible else value
 
+    op = _attention if op is aten.scaled_dot_product_attention.default else op
     with torch._C._ExcludeDispatchKeyGuard(torch._C.DispatchKeySet(torch._C.DispatchKey.AutocastPrivateUse1)):
         return op(*tree_map(cast, args), **tree_map(cast, kwargs))
 
@@ -257,11 +420,41 @@ class _Module(backend_registration._DummyBackendModule):
     stream, current_stream = staticmethod(stream), staticmethod(current_stream)
     get_amp_supported_dtype = staticmethod(lambda: [torch.float16, torch.bfloat16])
     get_device_capability = staticmethod(lambda device=None: CARD.capability)
-    get_device_name = staticmethod(lambda device=None: "a CPU in disguise")
-    get_device_properties = staticmethod(lambda device=None: CARD)
-    mem_get_info = staticmethod(lambda device=None: (CARD.free_bytes, CARD.total_memory))
-    device_count = staticmethod(lambda: 1)
-    empty_cache = staticmethod(lambda: None)
+    get_device_name = staticmethod(lambda device=None: CARD.name)
+    device_count = staticmethod(lambda: CARD.count)
+    is_available = staticmethod(lambda: CARD.cuda_driver >= 13000)
+    mem_get_info = staticmethod(lambda device=None: _allocator(device).mem_get_info())
+    memory_allocated = staticmethod(lambda device=None: _allocator(device).allocated)
+    memory_reserved = staticmethod(lambda device=None: _allocator(device).reserved)
+    max_memory_allocated = staticmethod(lambda device=None: _allocator(device).max_allocated)
+    max_memory_reserved = staticmethod(lambda device=None: _allocator(device).max_reserved)
+    reset_peak_memory_stats = staticmethod(lambda device=None: _allocator(device).reset_peaks())
+
+    @property
+    def version(self):
+        """Stands for torch.version."""
+        return SimpleNamespace(cuda=None, hip="7.1.0") if CARD.architecture else SimpleNamespace(cuda="13.0", hip=None)
+
+    def get_device_properties(self, device=None):
+        return SimpleNamespace(
+            name=CARD.name,
+            total_memory=CARD.total_memory,
+            uuid=machines.card_uuid(_index(device)),
+            gcnArchName=CARD.architecture or CARD.name,
+        )
+
+    def set_per_process_memory_fraction(self, fraction, device=None):
+        if device is not None and not isinstance(device, int) and torch.device(device).index is None:
+            raise ValueError(f"Expected a torch.device with a specified index or an integer, but got: {device}")
+        _allocator(device).set_fraction(fraction)
+
+    def empty_cache(self):
+        for allocator in ALLOCATORS:
+            allocator.empty_cache()
+
+
+def _allocator(device):
+    return ALLOCATORS[_index(device)]
 
 
 def _op(name):
@@ -269,8 +462,8 @@ def _op(name):
     return getattr(getattr(aten, packet), overload or "default")
 
 
-def install(*packages: str) -> torch.device:
-    """Register the device, once per process. "cuda" refers to it in `packages`, which must not be imported yet."""
+def install() -> None:
+    """Register the device, once per process."""
     backend_registration._setup_privateuseone_for_python_backend(NAME, _Module())
     ops, others = torch.library.Library("aten", "IMPL"), torch.library.Library("_", "IMPL")
     _libraries.extend((ops, others))
@@ -286,16 +479,10 @@ def install(*packages: str) -> torch.device:
     torch.__future__.set_swap_module_params_on_conversion(True)  # keeps tied weights tied
     torch.Tensor.backward = torch.autograd.set_multithreading_enabled(False)(torch.Tensor.backward)
     torch.autograd.set_multithreading_enabled(True)
-    torch.Tensor.pin_memory = lambda self: self.clone()
+    torch.Tensor.pin_memory = lambda self: _pin(self.clone())
     empty = torch.empty
-    torch.empty = lambda *args, pin_memory=False, **kwargs: empty(*args, **kwargs)
-    _packages.update(packages)
-    get_code = SourceFileLoader.get_code
 
-    def renamed(loader, module):
-        if module.partition(".")[0] not in packages:
-            return get_code(loader, module)
-        return loader.source_to_code(re.sub(r"(?<!version\.)\bcuda\b", NAME, loader.get_source(module)), loader.path)
+    def empty_or_pinned(*args, pin_memory=False, **kwargs):
+        return _pin(empty(*args, **kwargs)) if pin_memory else empty(*args, **kwargs)
 
-    SourceFileLoader.get_code = renamed
-    return torch.device(NAME)
+    torch.empty = empty_or_pinned
