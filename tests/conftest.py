@@ -1,4 +1,4 @@
-"""Global test configuration: one torch thread per process, the number of Hypothesis examples, and the virtual clock.
+"""Global test configuration: one torch thread per process, Hypothesis, the virtual clock, tiers and timeouts.
 
 Tests run in parallel on few cores, where extra threads only add contention. Hypothesis deadlines are disabled because
 any example may take a second on a busy machine.
@@ -11,7 +11,7 @@ import inspect
 import logging
 import os
 import signal
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -24,6 +24,9 @@ from tests.lm.fake_huggingface_hub import fake_hub as fake_hub
 from tests.lm.local_training import close_local_peers
 from tests.support.process_swarm import Processes, ProcessSwarm
 from tests.support.small_disk import small_disk as small_disk
+
+SLOW_TIMEOUT_S = 1800
+REPEAT_ALARM_S = 5
 
 torch.set_num_threads(1)
 # for subprocesses started by tests
@@ -71,6 +74,14 @@ def pytest_pycollect_makeitem(collector: pytest.Module | pytest.Class, name: str
         setattr(collector.obj, name, functools.wraps(obj)(lambda *args, **kwargs: run_virtual(obj(*args, **kwargs))))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_timeout_set_timer() -> Generator[None, object, object]:
+    """Repeat the alarm of pytest-timeout, since a task or a virtual thread that it hits only stores the exception."""
+    result = yield
+    signal.setitimer(signal.ITIMER_REAL, signal.getitimer(signal.ITIMER_REAL)[0], REPEAT_ALARM_S)
+    return result
+
+
 LONGEST = (
     "compose/test_swarm",
     "wan/test_throughput",
@@ -87,6 +98,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         for marker, implied in [("serial", "realtime"), ("realtime", "slow")]:
             if item.get_closest_marker(marker):
                 item.add_marker(implied)
+        if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
     items.sort(key=lambda item: not any(name in str(item.path) for name in LONGEST))
 
 

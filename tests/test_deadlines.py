@@ -31,7 +31,7 @@ def test_a_frozen_child_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     with subprocesses.running_peer("web", "--home", str(tmp_path)) as process:
         process.send_signal(signal.SIGSTOP)
         os.waitpid(process.pid, os.WUNTRACED)
-    assert process.wait(60) == -signal.SIGKILL
+    assert process.wait() == -signal.SIGKILL
 
 
 def test_unresponsive_hub_is_a_network_error(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -53,7 +53,7 @@ async def test_a_relayed_connection_ends_if_one_side_never_reads(monkeypatch: py
     sockets = (*socket.socketpair(), *socket.socketpair())
     sender, first, second, deaf = [TcpPipe(*await asyncio.open_connection(sock=each)) for each in sockets]
     sending = asyncio.create_task(sender.write(bytes(8 << 20)))
-    await asyncio.wait_for(relay.splice(first, second), 60)
+    await relay.splice(first, second)
     await asyncio.gather(sending, sender.close(), deaf.close(), return_exceptions=True)
 
 

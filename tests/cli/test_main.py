@@ -58,7 +58,7 @@ def test_openmp_spin_count_is_set_before_torch_is_imported() -> None:
         "except SystemExit: print(os.environ['GOMP_SPINCOUNT'])\n"
     )
     environment = {key: value for key, value in os.environ.items() if not key.startswith(("GOMP_", "OMP_"))}
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, env=environment, timeout=60)
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, env=environment)
     assert done.stdout == f"peer {__version__}\n1000\n"
 
 
@@ -70,14 +70,14 @@ def test_interrupt_during_import_exits_quietly() -> None:
         "os.kill(os.getpid(), signal.SIGINT)\n"
         "print('went on')\n"
     )
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60)
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
     assert (done.returncode, done.stdout, done.stderr) == (-signal.SIGINT, "", "")
 
 
 def test_unencodable_characters_are_escaped() -> None:
     script = "from peer.cli import main\ntry: main.main(['--version'])\nexcept SystemExit: print('\\u6f22')"
     environment = {**os.environ, "PYTHONIOENCODING": "ascii:strict"}
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, env=environment, timeout=60)
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, env=environment)
     assert done.stdout.splitlines()[1:] == ["\\u6f22"], done.stderr
 
 
@@ -100,7 +100,7 @@ def test_quick_commands_import_no_large_library(
         "    except SystemExit: pass\n"
         "print(sorted({'torch', 'transformers', 'hivemind', 'grpc', 'numpy', 'matplotlib'} & set(sys.modules)))"
     )
-    done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.splitlines()[-1] == "[]"
 
 
@@ -117,7 +117,7 @@ def test_a_slow_command_writes_to_a_pipe_before_it_imports_torch(arguments: list
         "main()"
     )
     command = [sys.executable, "-P", "-c", script, *arguments, "--home", str(tmp_path / "home")]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 42
     assert "loading torch" in done.stdout + done.stderr
 

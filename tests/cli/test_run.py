@@ -322,7 +322,7 @@ except Exception as error:
     print(error)
 print(sorted({{"torch", "transformers", "grpc"}} & set(sys.modules)))
 """
-    done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, timeout=DEADLINE_S)
+    done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True)
     assert done.stdout.endswith("[]\n") and "unknown GPU" in done.stdout, done.stdout + done.stderr
     assert stored().current.lr == 0.001 and allowed() == [True, False, True]
 

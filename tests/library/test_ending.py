@@ -337,7 +337,7 @@ for x in torch.utils.data.DataLoader(torch.ones(3, 2), num_workers=1):
 def test_a_flat_script_saves_its_progress_when_it_exits(tmp_path: Path, ending: str, status: int) -> None:
     command = [sys.executable, "-c", FLAT_SCRIPT + ending, str(tmp_path)]
     root = Path(__file__).parents[2]
-    done = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=180, check=False)
+    done = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr.count("Traceback")) == (status, status == 1), done.stderr
     assert checkpoint_list.select(tmp_path, "latest").step == 3
 

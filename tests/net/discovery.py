@@ -37,13 +37,12 @@ def local(node: Dht | Network) -> list[str]:
 
 
 async def wait_until(condition: Callable[[], bool | Awaitable[bool]]) -> None:
-    """Wait until a sync or async function returns true; raises TimeoutError after two minutes."""
-    async with asyncio.timeout(120):
-        while True:
-            holds = condition()
-            if await holds if inspect.isawaitable(holds) else holds:
-                return
-            await asyncio.sleep(0.02)
+    """Wait until a sync or async function returns true."""
+    while True:
+        holds = condition()
+        if await holds if inspect.isawaitable(holds) else holds:
+            return
+        await asyncio.sleep(0.02)
 
 
 async def wait_for_records(nodes: Sequence[Dht | Network], *records: Member, run_id: str = "run") -> None:

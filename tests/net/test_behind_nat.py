@@ -158,8 +158,7 @@ async def test_peers_learn_that_the_relay_of_their_bootstrap_node_is_overloaded(
     ann, ben = await start(announce=CLOSED), await start(announce=CLOSED)
     assert not describe_overload(ann)
     stream = await ann.dial(ben.addresses[0], S)
-    async with asyncio.timeout(120):
-        while "2 Mbit/s" not in describe_overload(ann):
-            await ask(stream, type(HELLO)(ticket=bytes(100_000)))
-            await ann._relays()
+    while "2 Mbit/s" not in describe_overload(ann):
+        await ask(stream, type(HELLO)(ticket=bytes(100_000)))
+        await ann._relays()
     await stream.close()

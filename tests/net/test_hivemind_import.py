@@ -15,7 +15,7 @@ from peer.net.hivemind_node import load_hivemind
 
 def run(code: str) -> str:
     """Return the output of a new interpreter with warnings as errors; fail on any stderr output."""
-    done = subprocess.run([sys.executable, "-W", "error", "-c", code], capture_output=True, text=True, timeout=120)
+    done = subprocess.run([sys.executable, "-W", "error", "-c", code], capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
     return done.stdout
 

@@ -265,8 +265,9 @@ def _is_virtual() -> bool:
     return isinstance(runtime.current(), VirtualProcess)
 
 
-def _deadline_s() -> float:
-    return VIRTUAL_DEADLINE_S if _is_virtual() else DEADLINE_S
+def _deadline_s() -> float | None:
+    """Return the limit on a wait in virtual time. Real time is limited by pytest-timeout."""
+    return VIRTUAL_DEADLINE_S if _is_virtual() else None
 
 
 def saved_state(swarm: MemorySwarm, name: str) -> State:

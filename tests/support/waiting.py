@@ -6,12 +6,10 @@ import time
 from collections.abc import Callable
 
 DEADLINE_S = 60.0
-"""Generous timeout for busy machines."""
+"""Timeout for waits outside of the main thread, which pytest-timeout cannot interrupt."""
 
 
 def wait_until(condition: Callable[[], bool]) -> None:
-    """Wait until the condition holds; fail on timeout."""
-    end_s = time.monotonic() + DEADLINE_S
+    """Wait until the condition holds."""
     while not condition():
-        assert time.monotonic() < end_s, "the condition never held"
         time.sleep(0.001)

@@ -30,7 +30,7 @@ def test_fault_schedule_is_uniform_over_kinds_and_determined_by_its_seed(seed: i
 @pytest.mark.realtime
 def test_with_faults_no_exchange_is_half_applied_and_no_daemon_hangs_or_exits(emulation: None) -> None:
     command = [sys.executable, str(STORM), "--peers", "4", "--minutes", "1.5", "--every", "6", "--no-calm", "--json"]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=1200, check=False)
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr[-3000:]
     report = json.loads(ended.stdout)
     (row,) = report["rows"]

@@ -130,7 +130,6 @@ with trackers.event_listener(config, Manifest.preset("gpt-nano"), lambda record:
         env={**environment, "HOME": str(tmp_path), "NETRC": str(tmp_path / "none"), **variables},
         capture_output=True,
         text=True,
-        timeout=180,
     )
     assert done.returncode == 0, done.stderr
     assert why in done.stdout and len(done.stdout.splitlines()) == bool(why), done.stdout

@@ -259,4 +259,4 @@ loader = SourceLoader(tokenizer.load_tokenizer("bytes"), 32, 1, 0, None)
 loader.open(["moby-dick", "{tmp_path}/a.jsonl"]).read(Cursor(), 4)
 assert not {{"datasets", "fsspec"}} & (set(sys.modules) - before)
 """
-    subprocess.run([sys.executable, "-P", "-c", code], check=True, timeout=120)
+    subprocess.run([sys.executable, "-P", "-c", code], check=True)

@@ -22,7 +22,6 @@ pytestmark = pytest.mark.slow
 
 CPU = torch.device("cpu")
 LENGTH = 128
-DEADLINE_S = 300.0
 
 ROLLING_TASK = """
 task: peerloom_rolling
@@ -75,7 +74,7 @@ def harness(out: Path, tasks: Path) -> dict[str, dict[str, float]]:
     command = [sys.executable, "-P", "-m", "lm_eval", "--model", "hf", "--tasks", "peerloom_rolling,peerloom_choice"]
     command += ["--model_args", f"pretrained={out},dtype=float32,max_length={LENGTH}", "--include_path", str(tasks)]
     command += ["--device", "cpu", "--batch_size", "1", "--output_path", str(tasks / "results")]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-3000:]
     (found,) = (tasks / "results").rglob("results_*.json")
     results: dict[str, dict[str, float]] = json.loads(found.read_text())["results"]

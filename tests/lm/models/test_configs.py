@@ -136,5 +136,5 @@ def test_presets_resolve_without_torch_and_transformers() -> None:
     code = (
         "import sys; from peer.lm.models.configs import resolve_config; resolve_config('gpt-125m'); print(*sys.modules)"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert not {"torch", "transformers"} & set(done.stdout.split())

@@ -15,7 +15,7 @@ SCRIPT = Path(__file__).with_name("multi_gpu_process.py")
 
 def torchrun(processes: int, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={processes}"]
-    return subprocess.run([*command, str(SCRIPT), *arguments], capture_output=True, text=True, timeout=300, check=False)
+    return subprocess.run([*command, str(SCRIPT), *arguments], capture_output=True, text=True, check=False)
 
 
 @pytest.mark.realtime

@@ -16,7 +16,7 @@ from peer.replica.checkpoints import staging, tensor_file
 from peer.replica.checkpoints.staging import BLOCK_BYTES, OVERHEAD_BYTES, Blocks, StagedChunks, StagingBuffer
 from peer.replica.checkpoints.tensor_file import CHUNK_BYTES
 from peer.replica.state import Tensors
-from tests.support.waiting import DEADLINE_S, wait_until
+from tests.support.waiting import wait_until
 
 CAPACITY_BYTES = 2 * CHUNK_BYTES
 
@@ -62,7 +62,7 @@ def test_a_writer_that_fails_releases_the_training_thread_and_the_memory() -> No
         filling = trainer.submit(fill_and_close, staged, {"w": torch.zeros(CAPACITY_BYTES)})
         wait_until(lambda: buffer.used_bytes == CAPACITY_BYTES)
         staged.discard()
-        filling.result(DEADLINE_S)
+        filling.result()
     assert buffer.used_bytes == 0
 
 
