@@ -286,7 +286,7 @@ class ReachabilityChange(Event):
 
 @dataclass(frozen=True)
 class Activity(Event):
-    """One of the following fields has changed. Unless the peer is paused, this event is repeated every 10 min.
+    """One of the following fields has changed.
 
     phase: "starting" (before the `start` event), "searching" (for a member that has the run's model),
             "waiting" (for more peers), "training", "stalled" (the training thread
@@ -461,6 +461,17 @@ class Stop(Event):
     detail: str
     saved: bool = True
     verdict: str = "unfinished"
+
+
+@dataclass(frozen=True)
+class Snapshot(Event):
+    """A summary of all earlier events, from which readers continue. `peer join --json` does not print it.
+
+    status: the fields of `peer status --json` that are derived from the log; the others have their default values
+    """
+
+    kind = "snapshot"
+    status: dict[str, Any]
 
 
 def record(event: Event, time_s: float) -> EventRecord:

@@ -17,6 +17,7 @@ from typing import Any, Self
 
 from peer.errors import ConfigError, PeerError
 from peer.events import EventRecord, Stop, TaskInfo
+from peer.monitoring.status import open_log
 from peer.net.base import Network
 from peer.net.client import ClientOptions, connect
 from peer.net.dht import KNOWN_FILE
@@ -29,7 +30,6 @@ from peer.run.organizer import is_organizer, require_invitations, start_or_resum
 from peer.statesync.run_config import fetch_run_config
 from peer.system import runtime
 from peer.system.cpu import use_one_executor_thread
-from peer.system.event_log import EventLog
 from peer.system.home import Home
 from peer.system.progress import heartbeat
 from peer.system.runtime import run_in_thread
@@ -302,7 +302,7 @@ class Swarm:
             run.store(home)
             if config.link is not None and not is_organizer(home, run):
                 home.expect_history()
-            events = EventLog(home.events, self._on_event)
+            events = open_log(home, self._on_event)
             stack.callback(events.close)
             self._node = Node(run, home, config, network, events, self.info)
             self._resources = stack.pop_all()

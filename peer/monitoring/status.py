@@ -6,17 +6,20 @@ The status is used by `peer status`, `peer top`, `peer swarm` and the Prometheus
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, fields, replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import datetime
 from functools import reduce
 from statistics import median
+from typing import Any
 
 from peer.errors import REASONS, ConfigError
 from peer.events import Evaluation, EventRecord
 from peer.monitoring.upload import Upload, merge_uploads
 from peer.run.forecast import Forecast
 from peer.system import event_log, files, runtime
+from peer.system.event_log import EventLog
 from peer.system.home import Holder, Home
 from peer.system.traffic import MonthlyTraffic
 
@@ -222,6 +225,36 @@ _COPIED_EVENTS = ("start", "round", "state-decision", "resume")
 
 _COUNTS = ("exchanges", "declined", "failed", "bytes_sent", "bytes_received")
 
+_NESTED: dict[str, Callable[..., object]] = {
+    "paused": Incident,
+    "stopped": Incident,
+    "last_failure": Incident,
+    "validation": Evaluation,
+    "upload": Upload,
+    "round_upload": Upload,
+    "forecast": Forecast,
+}
+"""The types of the `Status` fields that a snapshot stores as objects."""
+
+
+def open_log(home: Home, on_record: Callable[[EventRecord], None] | None = None) -> EventLog:
+    """Return the writer of a home's event log, which adds the snapshots from which `read_status` continues."""
+    return EventLog(home.events, on_record, summarize=summarize)
+
+
+def summarize(records: Iterable[EventRecord]) -> dict[str, Any]:
+    """Return the content of a snapshot that can take the place of the given events."""
+    return asdict(fold(records))
+
+
+def _restore(saved: Mapping[str, Any]) -> Status:
+    """Return the status in a snapshot, without the fields that another version has written differently."""
+    status = Status()
+    for name in saved.keys() & vars(status).keys():
+        with suppress(TypeError):
+            setattr(status, name, _NESTED[name](**saved[name]) if name in _NESTED else saved[name])
+    return status
+
 
 def fold(records: Iterable[EventRecord]) -> Status:
     """Compute the status from a chronologically ordered sequence of events."""
@@ -231,9 +264,11 @@ def fold(records: Iterable[EventRecord]) -> Status:
 def update(status: Status, record: EventRecord) -> Status:
     """Apply an event to a status and return the updated status.
 
-    A `start` event resets the status. Unknown events are ignored.
+    A `start` event resets the status, and a snapshot replaces it. Unknown events are ignored.
     """
     kind = record["event"]
+    if kind == "snapshot":
+        return _restore(record["status"])
     if kind == "start":
         status = Status(
             checkpoint_round=status.checkpoint_round,
@@ -338,7 +373,7 @@ def _add_round(status: Status, record: EventRecord) -> None:
         status.upload = status.round_upload
         now_s = _unix_time(record["time"])
         status.round_upload = Upload(now_s, now_s, 0)
-    # The counters in a `round` event also include exchanges whose events are no longer in the log.
+    # The counters in a `round` event also include exchanges whose events are missing from the log.
     for name in _COUNTS:
         setattr(status, name, max(getattr(status, name), record[name]))
 
@@ -461,7 +496,7 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
     """
     now_s = runtime.time() if now_s is None else now_s
     holder = home.holder()
-    status = fold(event_log.read(home.events)) if logged is None else replace(logged)
+    status = fold(event_log.read_recent(home.events)) if logged is None else replace(logged)
     address = "" if status.last_event else home.read_address()
     if not (holder or status.last_event or address):
         raise ConfigError(

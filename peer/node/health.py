@@ -20,9 +20,6 @@ from peer.system import runtime
 from peer.system.event_log import EventLog
 from peer.system.units import counted, duration
 
-REPEAT_S = 600.0
-"""Interval at which an unchanged activity is logged again, so that it survives the rotation of the log."""
-
 STALL_S = 60.0
 STALL_STEPS = 5
 """Training is stalled if no step has completed for `STALL_S` seconds and for the duration of `STALL_STEPS` steps."""
@@ -78,7 +75,6 @@ class HealthMonitor:
         self._progress: tuple[Phase, int, int] | None = None
         self._silent_s = 0.0
         self._logged: Activity | None = None
-        self._since_logged_s = 0.0
         self._exchanges = 0
         self._idle_s = 0.0
         self._alarms: dict[str, str] = {}
@@ -121,11 +117,9 @@ class HealthMonitor:
                 and components.ending.is_confirmed
                 and components.ending.verdict.is_one_model,
             )
-        self._since_logged_s += interval_s
-        if activity != self._logged or self._since_logged_s >= REPEAT_S:
+        if activity != self._logged:
             self._events.write(activity)
             self._logged = activity
-            self._since_logged_s = 0.0
 
     def _is_stalled(self, phase: Phase, components: Components | None, interval_s: float) -> bool:
         progress = (phase, 0, 0)

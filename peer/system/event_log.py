@@ -1,7 +1,8 @@
 """Utilities for writing, rotating and reading the event log, which is a JSON Lines file.
 
 Most events describe a single exchange. These are removed from the older files, so that the remaining events, such as
-rounds and alarms, are kept for months.
+rounds and alarms, are kept for months. Snapshots summarize the events before them, so that the time to read the status
+does not depend on the size of the log.
 """
 
 from __future__ import annotations
@@ -11,13 +12,13 @@ import json
 import os
 import re
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from itertools import islice, pairwise
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
-from peer.events import Alarm, Amended, Event, ExchangeDone, Skip, Start, record
+from peer.events import Alarm, Event, ExchangeDone, Skip, Snapshot, record
 from peer.events import EventRecord as EventRecord
 from peer.system import runtime
 
@@ -26,7 +27,11 @@ KEPT_FILES = 7
 COMPLETE_FILES = 3
 """Number of files, including the current one, that contain all events. The older ones form the archive."""
 
+SNAPSHOT_BYTES = 128 << 10
+"""A snapshot is written whenever the file has grown by this much."""
+
 _PER_EXCHANGE = re.compile(f'"event": "({ExchangeDone.kind}|{Skip.kind})"'.encode())
+_SNAPSHOT = re.compile(f'"event": "{Snapshot.kind}"'.encode())
 
 
 class EventLog:
@@ -38,9 +43,11 @@ class EventLog:
     Args:
         path: The log file.
         on_record: Callback that is invoked with each record, in the order in which the events are logged.
-        limit_bytes: Size at which the file is rotated to PATH.1. The new file begins with a copy of the last `start`
-            event so that it can be read on its own. The copy is marked with `"copy": true`.
+        limit_bytes: Size at which the file is rotated to PATH.1.
         now: Function that returns the current Unix time.
+        summarize: Function that computes the content of a snapshot from the result of `read_recent`. If it is given,
+            each new file begins with a snapshot, and another follows every `SNAPSHOT_BYTES`. Snapshots are not passed
+            to `on_record`.
     """
 
     def __init__(
@@ -49,24 +56,21 @@ class EventLog:
         on_record: Callable[[EventRecord], None] | None = None,
         limit_bytes: int = LIMIT_BYTES,
         now: Callable[[], float] = runtime.time,
+        summarize: Callable[[Iterable[EventRecord]], dict[str, Any]] | None = None,
     ) -> None:
         self._path = path
         self._on_record = on_record
         self._limit_bytes = limit_bytes
         self._now = now
+        self._summarize = summarize
         self._lock = threading.Lock()
         self._file: int | None = None
-        self._start: EventRecord | None = None
         self._pending_alarms: dict[str, EventRecord] = {}
 
     def write(self, event: Event) -> None:
         """Append an event to the log. Write errors are suppressed."""
         with self._lock:
             entry = record(event, self._now())
-            if isinstance(event, Start):
-                self._start = entry
-            elif isinstance(event, Amended) and self._start is not None:
-                self._start = {**self._start, "rounds": event.rounds}
             try:
                 self._append(entry)
                 self._pending_alarms.clear()
@@ -86,16 +90,24 @@ class EventLog:
         data = b"".join(_line(each) for each in [*self._pending_alarms.values(), entry])
         file = self._open()
         size_bytes = os.fstat(file).st_size
+        end_bytes = size_bytes + len(data)
+        if end_bytes > self._limit_bytes or end_bytes // SNAPSHOT_BYTES > size_bytes // SNAPSHOT_BYTES:
+            data = self._take_snapshot() + data
         if size_bytes and size_bytes + len(data) > self._limit_bytes:
             self._rotate()
             file, size_bytes = self._open(), 0
-            if self._start is not None and entry["event"] != Start.kind:
-                data = _line({**self._start, "copy": True}) + data
         elif size_bytes and os.pread(file, 1, size_bytes - 1) != b"\n":
             data = b"\n" + data  # Terminate the incomplete line left by a killed daemon.
         if os.write(file, data) != len(data):
             os.ftruncate(file, size_bytes)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def _take_snapshot(self) -> bytes:
+        """Return the line of a snapshot, or nothing if a damaged event prevents it, which must not stop the peer."""
+        if self._summarize is not None:
+            with suppress(LookupError, TypeError, ValueError):
+                return _line(record(Snapshot(self._summarize(read_recent(self._path))), self._now()))
+        return b""
 
     def _open(self) -> int:
         if self._file is None:
@@ -108,7 +120,7 @@ class EventLog:
         complete, archive = names[:COMPLETE_FILES], names[COMPLETE_FILES:]
         kept = b""
         with suppress(FileNotFoundError), complete[-1].open("rb") as oldest:
-            kept = b"".join(line for line in oldest if not _PER_EXCHANGE.search(line))
+            kept = b"".join(line for line in oldest if not (_PER_EXCHANGE.search(line) or _SNAPSHOT.search(line)))
         _shift_files(complete)  # This comes first, because it frees space on a full disk.
         if archive[0].exists() and archive[0].stat().st_size + len(kept) > self._limit_bytes:
             _shift_files(archive)
@@ -130,15 +142,29 @@ class Tail:
         self._inode = -1
         self._offset = 0
         self._line = b""
-        self._has_read = False
 
-    def new(self) -> Iterator[EventRecord]:
+    def new(self, with_exchanges: bool = True) -> Iterator[EventRecord]:
         """Yield the events written since the last call. The first call yields the whole log."""
         for line in self._new_lines():
-            entry = _parse(line)
-            if entry is not None and not (entry.pop("copy", False) and self._has_read):
-                self._has_read = True
+            if (with_exchanges or not _PER_EXCHANGE.search(line)) and (entry := _parse(line)) is not None:
                 yield entry
+
+    def skip_to_snapshot(self) -> list[EventRecord]:
+        """Continue after the last snapshot, and return a list with it. If none is recent, nothing is skipped."""
+        for path in log_files(self._path)[:2]:  # The current file is empty for a moment after a rotation.
+            with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError), path.open("rb") as file:
+                stat = os.fstat(file.fileno())
+                file.seek(max(0, stat.st_size - 2 * SNAPSHOT_BYTES))
+                lines = file.readlines()
+                offset = file.tell()
+                for line in reversed(lines):
+                    if _SNAPSHOT.search(line) and line.endswith(b"\n") and (entry := _parse(line)) is not None:
+                        self._inode = stat.st_ino
+                        self._offset = offset
+                        self._line = line
+                        return [entry]
+                    offset -= len(line)
+        return []
 
     def _new_lines(self) -> Iterator[bytes]:
         with ExitStack() as stack:
@@ -152,12 +178,14 @@ class Tail:
                         file.seek(self._offset)
                         break
             else:
-                if self._has_read:  # This reader has fallen behind, and has already seen a part of the archive.
+                if self._line:  # This reader has fallen behind, and has already seen a part of the archive.
                     unread = dict(islice(unread.items(), COMPLETE_FILES))
             for inode, file in reversed(unread.items()):
+                offset = file.tell()
                 while (line := file.readline()).endswith(b"\n"):  # An incomplete line is read again on the next call.
+                    offset += len(line)
                     self._inode = inode
-                    self._offset = file.tell()
+                    self._offset = offset
                     self._line = line
                     yield line
 
@@ -173,6 +201,18 @@ class Tail:
 def read(path: Path) -> Iterator[EventRecord]:
     """Yield all events of a log, including its rotated files, oldest first. Malformed lines are skipped."""
     return Tail(path).new()
+
+
+def read_recent(path: Path) -> Iterator[EventRecord]:
+    """Yield the last snapshot and the events after it, or all events if there is no recent snapshot."""
+    tail = Tail(path)
+    yield from tail.skip_to_snapshot()
+    yield from tail.new()
+
+
+def read_history(path: Path) -> Iterator[EventRecord]:
+    """Like `read`, but without the events of single exchanges, which take most of the time to parse."""
+    return Tail(path).new(with_exchanges=False)
 
 
 def log_files(path: Path) -> list[Path]:

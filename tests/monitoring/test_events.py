@@ -26,7 +26,7 @@ from peer.monitoring.dashboard.overview import HomeReader
 from peer.system import event_log
 from peer.system.event_log import COMPLETE_FILES, KEPT_FILES, LIMIT_BYTES, EventLog, Tail, log_files
 from peer.system.home import Home
-from tests.support.sample_events import ALARM, BUSY, EXCHANGE, ROUND, VALIDATED, daemon
+from tests.support.sample_events import ALARM, EXCHANGE, busy_rounds, daemon
 from tests.support.small_disk import limit_file_size
 
 DOCS = Path(__file__).parents[2] / "docs" / "events.md"
@@ -45,6 +45,7 @@ JSON_NAMES: dict[object, str] = {
     float | None: "number or null",
     str | None: "string or null",
     tuple[str, ...]: "array of strings",
+    dict[str, typing.Any]: "object",
 }
 
 
@@ -115,59 +116,20 @@ def test_a_full_file_is_rotated_and_a_bounded_number_is_kept(path: Path) -> None
     assert KEPT_FILES * per_file <= len(kept) < 100
 
 
-def test_after_a_rotation_each_file_begins_with_the_last_start_and_readers_see_it_once(path: Path) -> None:
-    tail = Tail(path)
-    log = EventLog(path, limit_bytes=1500)
-    log.write(START)
-    for number in range(20):
-        log.write(checkpoint(number))
-    assert len([entry for entry in tail.new() if entry["event"] == "start"]) == 1
-    for number in range(20, 100):
-        log.write(checkpoint(number))
-    log.close()
-    assert [entry for entry in tail.new() if entry["event"] == "start"] == []
-    for file in log_files(path):
-        assert json.loads(file.read_text().partition("\n")[0])["event"] == "start"
-    first, *others = event_log.read(path)
-    assert {**first, "time": ""} == {**events.record(START, 0.0), "time": ""}
-    assert {entry["event"] for entry in others} == {"checkpoint"}
-
-
-def test_a_start_that_itself_causes_a_rotation_is_not_written_twice(path: Path) -> None:
-    log = EventLog(path, limit_bytes=300)
-    for _ in range(2):
-        log.write(START)
-    log.close()
-    assert path.read_bytes().count(b"\n") == 1
-    assert len(list(event_log.read(path))) == 2
-
-
-def realistic(event: Event) -> Event:
-    """Return an event whose numbers and peer ids are as long as those of a real run."""
-    values = {name: math.pi / 1000 for name, value in vars(event).items() if isinstance(value, float)}
-    return replace(event, **values, **({"partner": "k" * 52} if hasattr(event, "partner") else {}))
-
-
 @pytest.mark.slow
 def test_a_restarted_dashboard_shows_a_whole_week_of_gpt_125m(tmp_path: Path) -> None:
     run = Manifest.preset("gpt-125m")
     assert run.round_seconds is not None
     week = int(7 * 86_400 / run.round_seconds)
     home = Home(tmp_path)
-    exchange, declined = realistic(EXCHANGE), realistic(BUSY)
-    with daemon(home, replace(START, round=0), ALARM) as log:
-        for number in range(1, week + 1):
-            for event in [exchange] * run.exchange.per_round + [declined] * 8:
-                log.write(event)
-            log.write(realistic(replace(ROUND, round=number)))
-            if number % 10 == 0:
-                log.write(realistic(replace(VALIDATED, round=number)))
-                log.write(checkpoint(number))
+    with daemon(home, replace(START, round=0), ALARM, *busy_rounds(week, run.exchange.per_round)):
+        pass
     assert [each["round"] for each in event_log.read(home.events) if each["event"] == "round"] == [*range(1, week + 1)]
     reader = HomeReader(home)
     assert reader.read().alarms == {ALARM.what: ALARM.detail}
     for curve in (reader.loss, reader.validation):
         assert curve.points[0][1] <= 10 and curve.points[-1][1] == week
+    assert len(reader.divergence.points) > 100
 
     archive = [file for file in log_files(home.events)[COMPLETE_FILES:] if file.exists()]
     archived = b"".join(file.read_bytes() for file in archive)

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 
 from peer import events
 from peer.events import Event, EventRecord
+from peer.monitoring.status import summarize
 from peer.system.event_log import EventLog
 from peer.system.home import Home
 
@@ -66,7 +69,24 @@ def write_log(home: Home, *logged: Event) -> None:
 @contextmanager
 def daemon(home: Home, *logged: Event) -> Iterator[EventLog]:
     """Lock a home as a daemon does, and write the events to its log."""
-    with home.lock("9f3a", "12D3"), closing(EventLog(home.events, now=lambda: time.time())) as log:
+    with home.lock("9f3a", "12D3"), closing(EventLog(home.events, now=lambda: time.time(), summarize=summarize)) as log:
         for event in logged:
             log.write(event)
         yield log
+
+
+def realistic(event: Event) -> Event:
+    """Return an event whose numbers and peer ids are as long as those of a real run."""
+    values = {name: math.pi / 1000 for name, value in vars(event).items() if isinstance(value, float)}
+    return replace(event, **values, **({"partner": "k" * 52} if hasattr(event, "partner") else {}))
+
+
+def busy_rounds(rounds: int, exchanges_per_round: int) -> Iterator[Event]:
+    """Yield the events of a peer that exchanges all the time, and validates and saves every tenth round."""
+    per_round = [realistic(EXCHANGE)] * exchanges_per_round + [realistic(BUSY)] * 8
+    for number in range(1, rounds + 1):
+        yield from per_round
+        yield realistic(replace(ROUND, round=number))
+        if number % 10 == 0:
+            yield realistic(replace(VALIDATED, round=number))
+            yield replace(SAVED, round=number)

@@ -111,8 +111,8 @@ def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> Mo
 
 def _has_agreed(home: Home, round: int) -> bool:
     """Return whether the peer in `home` has ended in this round, on one model with other peers."""
-    records = list(event_log.read(home.events))
-    status, partners = fold(records), [each["peers"] for each in records if each["event"] == "round"]
+    status = fold(event_log.read_recent(home.events))
+    partners = [each["peers"] for each in event_log.read_history(home.events) if each["event"] == "round"]
     return status.is_one_model and status.round == round and any(partners[-1:])
 
 

@@ -5,19 +5,22 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
+from typing import TYPE_CHECKING
 
 from peer.errors import printable
-from peer.membership.member_list import PeerList
-from peer.monitoring.status import AVERAGING_STATES, OFFLINE_STATES, TRAINING_STATES, Status, read_status, update
+from peer.monitoring.status import AVERAGING_STATES, OFFLINE_STATES, TRAINING_STATES, Status, fold, read_status, update
 from peer.monitoring.upload import limiting_option
 from peer.monitoring.wording import describe_reason, describe_reasons
 from peer.net.dht_keys import KEYS_PER_READ, number_of_keys
 from peer.net.link_scope import shareable
 from peer.net.records.liveness import LIFE_S, is_fresh
 from peer.net.records.member import Claims, Member
-from peer.system.event_log import EventRecord, Tail
+from peer.system.event_log import EventRecord, Tail, read_history
 from peer.system.home import Home
 from peer.system.units import counted, describe_epoch, duration, exact_size, percent, rate, size, throughput
+
+if TYPE_CHECKING:  # This module takes longer to import than `peer status` takes to run.
+    from peer.membership.member_list import PeerList
 
 Point = tuple[float, float, float]
 """A point on a curve, as (Unix time, round, value)."""
@@ -373,18 +376,23 @@ class HomeReader:
     Attributes:
         loss: Training loss of this peer.
         others_loss: Median training loss of the other peers.
-        divergence: Distance between this peer's weights and its partner's weights at each exchange.
+        divergence: Distance between this peer's weights and its partner's weights. Before the reader was created, it
+            is known only for the exchanges that precede a snapshot or follow the last one.
         validation: Validation loss.
     """
 
     def __init__(self, home: Home) -> None:
         self._home = home
         self._log = Tail(home.events)
-        self._logged = Status()
+        snapshot = self._log.skip_to_snapshot()
+        self._logged = fold(snapshot)
         self.loss = Curve()
         self.others_loss = Curve()
         self.divergence = Curve()
         self.validation = Curve()
+        if snapshot:
+            for record in read_history(home.events):  # The last rounds are added again by `read`, which replaces them.
+                self._add(record)
 
     def read(self) -> Status:
         """Read any new events and return the current status.
@@ -401,6 +409,8 @@ class HomeReader:
         if record["event"] in ("start", "state-decision"):
             for curve in (self.loss, self.others_loss, self.divergence, self.validation):
                 curve.rewind(record["round"])
+        if record["event"] == "snapshot" and not (saved := fold([record])).was_alone and saved.divergences:
+            self.divergence.add(datetime.fromisoformat(record["time"]).timestamp(), saved.round, saved.divergences[-1])
         curves = {
             "validation": {"loss": self.validation},
             "round": {"loss": self.loss, "others_loss": self.others_loss},
