@@ -9,7 +9,7 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
-from peer.system.progress import loading_torch
+from peer.system.progress import heartbeat, loading_torch
 
 from .help import Command, examples, option
 from .main import INTERRUPTED
@@ -156,4 +156,5 @@ class Bar:
         lines = done * LINES // max(1, self._total)
         if not self._console.is_terminal and lines > self._printed:
             self._printed = lines
-            self._console.print(text, highlight=False, soft_wrap=True)
+            if heartbeat.admit_line(text, "simulation"):
+                self._console.print(text, highlight=False, soft_wrap=True)

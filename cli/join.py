@@ -32,6 +32,8 @@ from .help import (
 )
 from .main import print_messages
 
+PROGRESS_EVENTS = ("round", "validation")
+
 logger = logging.getLogger("peer")
 
 
@@ -126,13 +128,13 @@ class Printer:
 
     def print(self, line: str) -> None:
         """Print a line."""
-        heartbeat.record_output()
         with suppress(OSError):
             print(line, file=self._out, flush=True)
 
     def json(self, record: EventRecord) -> None:
         """Print an event as one line of JSON, in the format of the event log."""
-        self.print(json.dumps(record))
+        if heartbeat.admit_line(line := json.dumps(record)):
+            self.print(line)
 
     def event(self, record: EventRecord) -> None:
         """Print an event in human-readable form.
@@ -147,7 +149,8 @@ class Printer:
             if partner in self._failing:
                 return
             self._failing.add(partner)
-        if (sentence := describe(record)) is not None:
+        topic = record["event"] if record["event"] in PROGRESS_EVENTS else ""
+        if (sentence := describe(record)) is not None and heartbeat.admit_line(sentence, topic):
             self.print(sentence)
 
 

@@ -152,10 +152,10 @@ class MessageHandler(logging.Handler):
     def __init__(self, write: Callable[[str], None]) -> None:
         super().__init__(logging.INFO)
         self._write = write
+        self.addFilter(heartbeat)
 
     def emit(self, record: logging.LogRecord) -> None:
         """Print one message, and its traceback if it has one."""
-        heartbeat.record_output()
         self._write(self.format(record))
 
 

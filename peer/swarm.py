@@ -31,7 +31,7 @@ from peer.statesync.run_config import fetch_run_config
 from peer.system import runtime
 from peer.system.cpu import use_one_executor_thread
 from peer.system.home import Home
-from peer.system.progress import heartbeat
+from peer.system.progress import heartbeat, log_progress
 from peer.system.runtime import run_in_thread
 from peer.system.signals import defer_interrupt, delay_termination
 from peer.system.tasks import run_until
@@ -413,7 +413,7 @@ def _default_logging() -> Iterator[None]:
     with ExitStack() as stack:
         if not package.hasHandlers() and not package.level:
             handler.setFormatter(logging.Formatter("peer: %(message)s"))
-            handler.addFilter(_record_output)
+            handler.addFilter(heartbeat)
             package.addHandler(handler)
             package.setLevel(logging.INFO)
             stack.callback(package.removeHandler, handler)
@@ -422,16 +422,11 @@ def _default_logging() -> Iterator[None]:
         yield
 
 
-def _record_output(_: logging.LogRecord) -> bool:
-    heartbeat.record_output()
-    return True
-
-
 def _log_event(record: EventRecord) -> None:
     if record["event"] == "round":
         loss = "" if record["loss"] is None else f", loss {record['loss']:.4g}"
         names = {"steps": "step", "peers": "other peer", "exchanges": "exchange"}
         counts = ", ".join(counted(record[key], name) for key, name in names.items())
-        logger.info("round %d of %d: %s%s", record["round"], record["rounds"], counts, loss)
+        log_progress("round", f"round {record['round']} of {record['rounds']}: {counts}{loss}")
     elif record["event"] in ("alarm", "state-decision", "amendment"):
         logger.log(logging.WARNING if record.get("on") else logging.INFO, "%s", record["detail"])

@@ -28,7 +28,7 @@ from peer.replica.validator import Validator
 from peer.statesync.server import StateServer
 from peer.statesync.sync import StateSync
 from peer.system import runtime
-from peer.system.progress import activity
+from peer.system.progress import activity, log_progress
 from peer.system.units import counted, duration
 
 MIN_PATIENCE_S, MAX_PATIENCE_S = 30.0, 300.0
@@ -265,7 +265,8 @@ class Ending:
         if not replica.status.has_run_ended:
             await replica.queue.run(lambda _: replica.follow_round(round))
             status = replica.status
-            logger.info("round %d of %d: waiting for the other peers to finish", status.round, status.expected_rounds)
+            position = f"round {status.round} of {status.expected_rounds}"
+            log_progress("round", f"{position}: waiting for the other peers to finish")
 
     def _judge(self) -> Verdict:
         names = self._members.amendment.access.invited
@@ -286,7 +287,7 @@ class Ending:
         if runtime.monotonic() >= self._reported_s + REPORT_S:
             self._reported_s = runtime.monotonic()
             self.progress = progress
-            logger.info("final averaging: %s", progress)
+            log_progress("final averaging", f"final averaging: {progress}")
 
     def _announce(self) -> None:
         if self._replica.status.has_run_ended:

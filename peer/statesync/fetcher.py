@@ -25,6 +25,7 @@ from peer.statesync.witnesses import Witnesses
 from peer.system import files, runtime
 from peer.system.event_log import EventLog
 from peer.system.home import Home
+from peer.system.progress import log_progress
 from peer.system.tasks import background
 from peer.system.units import counted, duration, rate, size
 
@@ -291,6 +292,6 @@ class ProgressLog:
         text = f"{size(done_bytes)} of {size(self.size_bytes)}"
         if bytes_per_s := (done_bytes - self._first_bytes) / (now_s - self._began_s):
             text += f", {rate(8 * bytes_per_s)}, {duration(max(0, self.size_bytes - done_bytes) / bytes_per_s)} left"
-        logger.info("downloading the state from %s: %s", counted(len(self._donors), "peer"), text)
+        log_progress("download", f"downloading the state from {counted(len(self._donors), 'peer')}: {text}")
         self._logged_s = now_s
         self._donors.clear()

@@ -87,12 +87,14 @@ class Shell(Processes):
         name = command.split("--home ")[1].split()[0]
         alone = not LINK.search(command)
         self._log(name).unlink(missing_ok=True)
+        home = str(self.cwd / name)
+        earlier = len(self.events(home, "round"))
         self.start(name, *self._parse(f"{command} --no-lan"))
-        done = re.compile(r"round \d+: loss .*" if alone else r"round \d+: loss .*, [1-9]\d* exchange")
 
         def is_ready() -> bool:
             # The checkpoint is written in the background, after the round has been logged.
-            has_trained = done.search(self.log(name)) and (not alone or checkpoint_list.newest(self.cwd / name))
+            rounds = [each for each in self.events(home, "round")[earlier:] if alone or each["exchanges"]]
+            has_trained = rounds and (not alone or checkpoint_list.newest(self.cwd / name))
             return bool(has_trained) or "stopped" in self.log(name)
 
         self.until(is_ready, DEADLINE_S)

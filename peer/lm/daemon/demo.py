@@ -23,6 +23,7 @@ from peer.lm.data import huggingface, source
 from peer.lm.data.formats import SourceUnavailable
 from peer.lm.manifest import Manifest
 from peer.system.home import Home
+from peer.system.progress import log_progress
 
 HUB_TIMEOUT_S, RETRY_S = 15.0, 3.0
 RATE_LIMIT_WINDOW_S = 300.0
@@ -68,7 +69,8 @@ def fall_back_to_demo(config: Config, options: Mapping[str, Any]) -> Config:
     logger.info("looking up %s on the Hugging Face Hub", names)
     try:
         while (problem := _probe_hub(datasets)) and must_wait:
-            logger.warning("waiting for dataset %s, which cannot be reached (%s)", names, problem)
+            line = f"waiting for dataset {names}, which cannot be reached ({problem})"
+            log_progress("download", line, logging.WARNING)
     except ConfigError as error:
         if config.data or must_wait:
             raise

@@ -6,7 +6,6 @@ logs and checkpoints.
 
 from __future__ import annotations
 
-import logging
 import math
 import signal
 import tempfile
@@ -35,7 +34,7 @@ from peer.replica.checkpoints import checkpoint
 from peer.replica.state import Tensors
 from peer.system.event_log import Tail
 from peer.system.home import Home
-from peer.system.progress import activity
+from peer.system.progress import activity, log_progress
 from peer.system.signals import Interrupts
 from peer.system.subprocesses import ChildProcess, ChildProcesses, core_count
 from peer.system.units import counted
@@ -52,8 +51,6 @@ If more daemons start at once, their DHT nodes time out while waiting for CPU ti
 
 
 DEMO = Path(str(files("peer.lm") / "presets" / "swarm-demo.toml"))
-
-logger = logging.getLogger(__name__)
 
 
 def swarm_manifest(
@@ -120,7 +117,7 @@ class LocalPeer:
             status = self.status = update(self.status, record)
             if record["event"] == "round":
                 progress = f"round {status.round}/{status.rounds or '?'}, loss {status.loss or math.nan:.3f}"
-                logger.info("%s: %s, %s", self.name, progress, counted(status.exchanges, "exchange"))
+                log_progress(self.name, f"{self.name}: {progress}, {counted(status.exchanges, 'exchange')}")
 
 
 @dataclass(frozen=True)

@@ -31,7 +31,7 @@ from huggingface_hub.utils import filter_repo_objects  # type: ignore[attr-defin
 
 from peer.errors import ConfigError, PeerError, Unreachable
 from peer.lm.models.hub_client import network_errors, reason
-from peer.system.progress import activity
+from peer.system.progress import activity, log_progress
 from peer.system.units import duration, rate, size
 
 IDLE_TIMEOUT_S = 20.0
@@ -123,7 +123,7 @@ class _Progress:
             bytes_per_s = (self.received_bytes - logged_bytes) / (self.received_s - logged_s)
             left_s = max(0, self.total_bytes - self.received_bytes) / bytes_per_s
             amount = f"{size(self.received_bytes)} of {size(self.total_bytes)}, {rate(8 * bytes_per_s)}"
-            logger.info("downloading %s of %s: %s, %s left", self.file, self.name, amount, duration(left_s))
+            log_progress("download", f"downloading {self.file} of {self.name}: {amount}, {duration(left_s)} left")
             self._logged = self.received_s, self.received_bytes
 
 
@@ -149,7 +149,8 @@ def download_model(name: str, revision: str, patterns: list[str], wait: bool = T
 
     def announce(state: tenacity.RetryCallState) -> None:
         error = state.outcome.exception() if state.outcome else None
-        logger.warning("%s; retrying in %s", str(error).partition("; ")[0], duration(state.upcoming_sleep))
+        problem = str(error).partition("; ")[0]
+        log_progress("download", f"{problem}; retrying in {duration(state.upcoming_sleep)}", logging.WARNING)
 
     retrying = tenacity.Retrying(
         retry=tenacity.retry_if_exception_type(_Outage),
