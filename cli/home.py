@@ -135,5 +135,6 @@ def _used_home(path: str | None) -> Home:
         ConfigError: If no peer has ever been started with this home directory.
     """
     home = Home(path or HOME).or_demo()
-    home.check_trained()
+    if not home.is_running:  # A new peer may still be downloading its run.
+        home.check_trained()
     return home

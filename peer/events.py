@@ -464,6 +464,17 @@ class Stop(Event):
 
 
 @dataclass(frozen=True)
+class Preparation(Event):
+    """The daemon is downloading or waiting for what it needs to join, such as a pretrained model.
+
+    detail: the progress in words
+    """
+
+    kind = "preparation"
+    detail: str
+
+
+@dataclass(frozen=True)
 class Snapshot(Event):
     """A summary of all earlier events, from which readers continue. `peer join --json` does not print it.
 

@@ -17,6 +17,7 @@ from typing import Any, Self
 
 from peer.errors import ConfigError, PeerError
 from peer.events import EventRecord, Stop, TaskInfo
+from peer.monitoring.preparation import preparing
 from peer.monitoring.status import open_log
 from peer.net.base import Network
 from peer.net.client import ClientOptions, connect
@@ -337,8 +338,9 @@ class Swarm:
         )
 
         async def fetch() -> Run:
-            async with connect(options) as network:
-                return await fetch_run_config(network, link, Run, home.path, waits=True)
+            with preparing(home):
+                async with connect(options) as network:
+                    return await fetch_run_config(network, link, Run, home.path, waits=True)
 
         stopped = asyncio.Event()
         self._stop_fetching = partial(asyncio.get_running_loop().call_soon_threadsafe, stopped.set)

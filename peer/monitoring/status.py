@@ -108,6 +108,7 @@ class Status:
         month_bytes: Bytes sent and received in this calendar month.
         has_checkpoint: Whether the home directory contains a checkpoint. The log does not show whether it was deleted.
         has_download: Whether the home directory contains a partial download of the state.
+        preparation: The progress of what precedes joining, such as the download of a pretrained model, in words.
         is_one_model: Whether the run has ended, and most peers were measured to hold this peer's model.
         state_syncs: Number of state downloads from other peers since training began.
         paused: Details of the current pause, or None if the daemon is not paused.
@@ -178,6 +179,7 @@ class Status:
     is_one_model: bool = False
     state_syncs: int = 0
     downloaded: float | None = None
+    preparation: str = ""
     final_averaging: str = ""
     readers: int = 0
     served_bytes: int = 0
@@ -298,11 +300,15 @@ def update(status: Status, record: EventRecord) -> Status:
             _add_exchange(status, record)
         case "activity":
             _set_activity(status, record["phase"], record["peers"], record["time"])
+            status.preparation = ""
             status.downloaded = record["downloaded"]
             status.final_averaging = record.get("final_averaging", "")
             status.readers = record["readers"]
             status.auxiliaries = record.get("auxiliaries", 0)
             status.served_bytes = record["served_bytes"]
+        case "preparation":
+            status.preparation = record["detail"]
+            status.downloaded = None  # An earlier daemon may have been killed during a download.
         case "skip":
             _add_skip(status, record)
         case "reachability":
@@ -450,6 +456,7 @@ def assess(status: Status, now_s: float) -> Status:
         status.peers = 0
         status.readers = 0
         status.downloaded = None
+        status.preparation = ""
         status.final_averaging = ""
     return status
 
@@ -498,10 +505,9 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
     holder = home.holder()
     status = fold(event_log.read_recent(home.events)) if logged is None else replace(logged)
     address = "" if status.last_event else home.read_address()
-    if not (holder or status.last_event or address):
+    if not ((holder and (holder.live or holder.run_id)) or status.last_event or address):
         raise ConfigError(
-            f"no daemon has run in home '{home.path}' yet; start one with: peer join, or use another --home. "
-            "A new daemon is not shown while it is still fetching the run's definition or a pretrained model"
+            f"no daemon has run in home '{home.path}' yet; start one with: peer join, or use another --home"
         )
     if holder is not None and holder.live:
         # Daemons in containers can have the same process id, so the start time in the lock is also compared.
@@ -537,8 +543,9 @@ def _status_before_start(logged: Status, holder: Holder) -> Status:
         and not _is_before(logged.phase_began, holder)
     ):
         return Status(phase=logged.phase, phase_began=logged.phase_began)
-    is_current = logged.last_event and not _is_before(logged.last_event, holder)
-    return Status(downloaded=logged.downloaded if is_current else None)
+    if logged.last_event and not _is_before(logged.last_event, holder):
+        return Status(downloaded=logged.downloaded, preparation=logged.preparation)
+    return Status()
 
 
 def _is_before(time: str, holder: Holder) -> bool:

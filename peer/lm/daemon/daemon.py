@@ -24,6 +24,7 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import hub_download
 from peer.lm.training.multi_gpu import WorkerGroup, is_worker, launch_workers, run_worker
 from peer.lm.training.trainer import Trainer
+from peer.monitoring.preparation import preparing
 from peer.monitoring.status import Status, update
 from peer.node.download_limits import DownloadLimits
 from peer.replica.checkpoints import checkpoint_list
@@ -186,7 +187,8 @@ def main(config: Config, on_event: Callable[[EventRecord], None], options: Mappi
         run_worker(WorkerGroup(os.environ), config.device)
     limits = DownloadLimits(config, Home(config.home))
     with huggingface.client.metered(config.rate_limits.throttle_download), hub_download.limited(limits):
-        chosen = fall_back_to_demo(config, options or {})
+        with preparing(Home(config.home)):
+            chosen = fall_back_to_demo(config, options or {})
         return _run_daemon(chosen, on_event, options if chosen is config else None)
 
 

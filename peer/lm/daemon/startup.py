@@ -25,6 +25,7 @@ from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
 from peer.lm.models import configs, hub
 from peer.lm.models.quantization import require_bitsandbytes
 from peer.lm.training.host_memory import training_need
+from peer.monitoring.preparation import preparing
 from peer.net.join_link import JoinLink
 from peer.replica.checkpoints import checkpoint_list
 from peer.system import toml
@@ -56,7 +57,8 @@ def open_run(
             home.link_attempt.touch()
     with ExitStack() as stack:
         with tempfile.TemporaryDirectory(prefix="peer-link-") as folder:
-            run, paths = _resolve_run(config, home, Path(folder))
+            with preparing(home):
+                run, paths = _resolve_run(config, home, Path(folder))
             run = run.with_secret_of(config.link)
             stack.enter_context(home.lock(run.run_id, run.accept_invitation(config.link, home).peer_id))
             expected = RunInputs() if "data" in config.forget and config.data else saved
@@ -71,7 +73,7 @@ def open_run(
             home.link_attempt.unlink(missing_ok=True)
         try:
             run = Manifest.load(home.manifest)
-            with home.renewing_lock():
+            with preparing(home):
                 _report_data(config, run, home)
                 run.check_serving(config.serve_base)
                 if run.lora or config.init:

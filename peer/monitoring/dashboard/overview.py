@@ -59,7 +59,7 @@ def describe_activity(status: Status) -> tuple[str, str]:
         return _describe_auxiliary(status), ""
     stalled = "It is loading, evaluating, saving, waiting for data, or hung. If this persists, restart the peer."
     return {
-        "starting": ("Loading the model, and downloading the latest state from other peers.", ""),
+        "starting": ("Loading the model, and downloading it or its latest state if necessary.", ""),
         "searching": ("Waiting for a member that has the run's model. To train from round 0, add:", "--start-over"),
         "waiting": ("Waiting for more peers to join with:", status.invitation),
         "syncing": (f"Not training: catching up with the swarm for {lasted}.", ""),
@@ -97,6 +97,8 @@ def _describe_end(status: Status, home: str) -> tuple[str, str]:
             return "All rounds are done. List the checkpoints with:", f"peer status --checkpoints{home}"
         return "All rounds are done. Export the model for transformers with:", f"peer export OUT{home}"
     why = "The peer was asked to stop." if status.stopped else "The peer was killed, or its machine was shut down."
+    if not (status.started or status.stopped):
+        why = "The peer stopped before it began to train."
     if status.is_auxiliary:
         return f"{why} Start it with:", f"peer auxiliary LINK{home}"
     if not status.has_checkpoint:
@@ -113,6 +115,8 @@ def _describe_end(status: Status, home: str) -> tuple[str, str]:
 def lines(status: Status) -> list[tuple[str, str]]:
     """Format a status as (label, text) rows without control characters."""
     rows = [("now", " ".join(describe_activity(status))), ("run", f"{status.name} {status.run_id}")]
+    if status.preparation:
+        rows.append(("progress", status.preparation))
     if status.downloaded is not None:
         rows.append(("download", f"{status.downloaded:.0%} of the state has arrived"))
     if status.final_averaging:

@@ -22,14 +22,16 @@ from huggingface_hub import constants
 from peer.errors import ConfigError, Unreachable
 from peer.lm.manifest import Manifest
 from peer.lm.models import hub, hub_download
-from peer.monitoring.status import read_status
+from peer.monitoring.dashboard.overview import lines
+from peer.monitoring.status import Status, read_status
 from peer.node import download_limits
 from peer.node.config import SwarmConfig
 from peer.node.download_limits import DownloadLimits
 from peer.system.home import Home
 from peer.system.traffic import MonthlyTraffic
 from tests.lm.fake_huggingface_hub import COMMIT, FakeHub
-from tests.support.process_swarm import DEADLINE_S, Processes
+from tests.lm.join_command import start
+from tests.support.process_swarm import DEADLINE_S, Processes, tiny_config
 from tests.support.small_disk import limit_file_size
 
 MODEL = Path("hf:some/model")
@@ -127,6 +129,26 @@ def test_progress_shows_bytes_and_time_left(
     monkeypatch.setattr(hub_download, "PROGRESS_S", 0.0)
     download()
     assert any("kB of 1.0 MB" in line and line.endswith(" left") for line in caplog.messages)
+
+
+def test_a_new_peer_is_shown_while_it_downloads_its_model(
+    server: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(hub_download, "PROGRESS_S", 0.0)
+    (server.folder / "some/model/config.json").write_text(tiny_config(128))
+    home = Home(tmp_path / "ann")
+    seen = list[Status]()
+
+    def look_and_stop() -> None:
+        seen.append(read_status(home))
+        raise KeyboardInterrupt
+
+    with on_message("kB of 1.0 MB", look_and_stop, times=3), pytest.raises(KeyboardInterrupt):
+        start(str(home.path), f"--init {MODEL} --data moby-dick --device cpu")
+    assert (seen[0].running, seen[0].state) == (True, "starting")
+    assert "of 1.0 MB" in dict(lines(seen[0]))["progress"]
+    stopped = read_status(home)
+    assert not stopped.running and "progress" not in dict(lines(stopped))
 
 
 # ---------------------------------------------------------------- faults
