@@ -3,20 +3,22 @@
 # make test      check formatting, lint and types, and run the fast tests
 # make test-all  also run the slow tests: real processes, containers, the README and the tutorial
 # make site      build the documentation into build/site, and check its links
-# make docs      regenerate docs/cli.md from --help
+# make docs      regenerate docs/cli.md from --help, and copy the repository's address to where it is quoted
 # make wire      regenerate peer/net/wire/ from proto/
 # make lock      regenerate the hashed requirements of the container image
 # make clean     remove .venv and all build output
 #
-# PYTHON=python3.12 selects the interpreter (3.11 or newer); ARGS="--peers 2" is passed to `peer swarm`.
+# PYTHON=python3.12 selects the interpreter (3.11 to 3.14); ARGS="--peers 2" is passed to `peer swarm`.
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .DELETE_ON_ERROR:
 
-FITS = -c 'import sys; sys.exit(sys.version_info < (3, 11))'
-PYTHON ?= $(shell for p in python3 python3.11 python3.12 python3.13 python3.14; do \
-	$$p $(FITS) 2>/dev/null && echo $$p && break; done)
+# The versions in constraints.txt have wheels for these Pythons. Debian installs the module ensurepip separately.
+FITS = -c 'import ensurepip, sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))'
+IDENTIFY = -c 'import sys; print(sys.base_prefix, sys.version_info[:2])'
+PYTHON ?= $(shell for p in .venv/bin/python python3 python3.11 python3.12 python3.13 python3.14 \
+	"$$(uv python find --no-project '>=3.11,<3.15' 2>/dev/null)"; do "$$p" $(FITS) 2>/dev/null && echo "$$p" && break; done)
 VENV := .venv
 BIN := $(VENV)/bin
 ARGS ?=
@@ -55,6 +57,7 @@ site: $(VENV)/installed-dev
 	PATH="$(abspath $(BIN)):$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs build --strict
 
 docs: $(VENV)/installed-dev
+	$(BIN)/python docs/address.py
 	$(BIN)/python docs/cli.py > docs/cli.md
 
 # requirements.txt is resolved for macOS, where torch has no CUDA dependencies. The hashes cover all platforms.
@@ -84,11 +87,19 @@ clean:
 $(VENV)/installed: what := .
 $(VENV)/installed-dev: what := .[dev]
 
-# Both targets share one environment. It is updated when the dependencies change, and recreated if its pip is broken.
-$(VENV)/installed $(VENV)/installed-dev: pyproject.toml constraints.txt
-	@if [ -z "$(PYTHON)" ] || ! "$(PYTHON)" $(FITS); then \
-		echo "peerloom needs Python 3.11 or newer; select one with: make PYTHON=/path/to/python3.12" >&2; exit 1; fi
-	@$(BIN)/python -m pip --version >/dev/null 2>&1 || "$(PYTHON)" -m venv --clear $(VENV)
+# Both targets share one environment. It is updated when the dependencies change, and recreated if its pip is broken
+# or if another Python is selected.
+STALE := $(shell [ -d $(VENV) ] && [ "$$($(BIN)/python $(IDENTIFY) 2>&1)" != "$$("$(PYTHON)" $(IDENTIFY) 2>&1)" ] && echo stale)
+.PHONY: stale
+
+$(VENV)/installed $(VENV)/installed-dev: pyproject.toml constraints.txt $(STALE)
+	@"$(PYTHON)" $(FITS) 2>/dev/null || { printf '%s\n' \
+		"peerloom needs Python 3.11 to 3.14 with its module venv. Do one of the following, and run make again:" \
+		"  on Debian 12, Ubuntu 24.04 or newer:   sudo apt-get install python3-venv" \
+		"  anywhere, with docs.astral.sh/uv:      uv python install 3.11" \
+		"  if you have one that make cannot find: add PYTHON=/path/to/python3.12" >&2; exit 1; }
+	@[ -z "$(STALE)" ] && $(BIN)/python -m pip --version >/dev/null 2>&1 || \
+		"$$("$(PYTHON)" -c 'import sys; print(sys._base_executable)')" -m venv --clear $(VENV)
 	@echo "installing into $(VENV) (the first installation downloads several gigabytes):"
 	@$(BIN)/python -m pip install --disable-pip-version-check --no-input --progress-bar off \
 		-c constraints.txt -e '$(what)' 2>&1 | tee $(VENV)/install.log | while read -r verb name rest; do \

@@ -16,6 +16,7 @@ from click.exceptions import NoArgsIsHelpError
 
 from peer import __version__
 from peer.errors import PeerError, Unreachable, suggest
+from peer.system.installation import Installation, installer_command
 from peer.system.progress import heartbeat
 from peer.system.signals import (
     Interrupts,
@@ -118,6 +119,9 @@ def main(arguments: list[str] | None = None) -> None:
     except (click.Abort, KeyboardInterrupt):
         sys.exit(INTERRUPTED)
     except Exception as error:  # noqa: BLE001  the process must exit even if worker threads are running
+        if isinstance(error, ModuleNotFoundError) and not Installation.detect().has_torch:
+            problem = f"this installation has no {error.name}, because it is meant for peer bootstrap"
+            _fail(f"{problem}; for this command, install everything: {installer_command()}", USER_ERROR)
         if "No usable temporary directory" in str(error):
             _fail("no writable temporary folder; free some space, or set TMPDIR to another folder", USER_ERROR)
         traceback.print_exc()

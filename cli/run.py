@@ -33,6 +33,7 @@ from peer.run.amendment import MAX_LR, MAX_ROUNDS, MIN_LR, Amendment
 from peer.run.amendment_store import AmendmentStore
 from peer.run.definition import Run
 from peer.system.home import Home
+from peer.system.installation import installer_command
 from peer.system.progress import activity, loading_torch
 from peer.system.units import counted, duration, quantity
 
@@ -215,6 +216,7 @@ def invite(names: tuple[str, ...], file: TextIO | None, start_over: bool, **flag
 
     with redirect_stdout(sys.stderr):
         _publish(flags, revise, start_over, f"{counted(len(names), 'member')} invited")
+        click.echo(f"Members install this version with: {installer_command()}")
     for name, link in links.items():
         click.echo(f"{name}\tpeer join {link}")
 
@@ -264,7 +266,8 @@ def appoint(address: str, start_over: bool, **flags: Any) -> None:
 
     with redirect_stdout(sys.stderr):
         _publish(flags, revise, start_over, "Auxiliary peer appointed")
-        click.echo(f"On {host}, run this command, and keep its link private:")
+        click.echo(f"On {host}, install this version with: {installer_command('auxiliary')}")
+        click.echo("Then run this command there, and keep its link private:")
     click.echo(lines[0])
 
 

@@ -27,6 +27,7 @@ class TaskInfo:
             after each round.
         dataset_size: Size of the dataset, measured in `Run.unit`. This value is used to compute the number of epochs.
         join_command: The command shown to other users, with {} as a placeholder for the join link.
+        install_command: The command with which other users install this peer's version, if they need nothing else.
         memory_bytes: Estimated peak CPU memory of this peer, in bytes.
     """
 
@@ -39,6 +40,7 @@ class TaskInfo:
     bad_rows: int = 0
     dataset_size: int | None = None
     join_command: str = "{}"
+    install_command: str = ""
     memory_bytes: int = 0
 
     def epoch(self, work: int) -> float | None:

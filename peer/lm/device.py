@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import os
 import shutil
-import sys
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
 
 from peer.errors import ConfigError, OutOfMemory
 from peer.replica.state import is_out_of_memory
+from peer.system.installation import Installation
+from peer.system.torch_builds import advise_on_unused_gpus, find_gpus
 
 DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
 
 _BF16_CAPABILITY, _TENSOR_CORE_CAPABILITY = (8, 0), (7, 0)
 """Minimum CUDA compute capabilities for bfloat16 support and for float16 tensor cores, respectively."""
-
-_CUDA_13_CAPABILITY = (7, 5)
-"""Minimum CUDA compute capability supported by the default PyTorch build."""
 
 
 @dataclass(frozen=True)
@@ -63,28 +60,26 @@ def choose_device(name: str) -> torch.device:
         if name == "auto":
             return torch.device("cpu")
         other = "cpu" if name in (best, f"{best}:0") else best
-        advice = _installation_advice(device) if "no kernel image" in reason else f"use --device {other}"
+        advice = _installation_advice() if "no kernel image" in reason else f"use --device {other}"
         raise ConfigError(f"--device {name}: {reason}; {advice}") from None
     return device
 
 
-def unused_gpu_warning(name: str, device: torch.device, gpus: Sequence[str]) -> str | None:
-    """Return a warning if the device "auto" resolved to the CPU even though the NVIDIA driver reports a GPU."""
-    if name != "auto" or device.type != "cpu" or not gpus or os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
+def unused_gpu_warning(name: str, device: torch.device) -> str | None:
+    """Return a warning if the device "auto" resolved to the CPU even though this machine has a GPU."""
+    is_hidden = any(os.environ.get(f"{each}_VISIBLE_DEVICES") in ("", "-1") for each in ("CUDA", "HIP"))
+    if name != "auto" or device.type != "cpu" or is_hidden or not (gpus := find_gpus()):
         return None
-    return f"PyTorch cannot use the {gpus[0]} and will run on the CPU; {_installation_advice(torch.device('cuda'))}"
+    return f"PyTorch cannot use the {gpus[0].name} and will run on the CPU; {_installation_advice()}"
 
 
-def _installation_advice(gpu: torch.device) -> str:
-    install, version = f"{sys.executable} -m pip install", torch.__version__.partition("+")[0]
-    cuda_12 = f"{install} torch=={version}+cu126 --index-url https://download.pytorch.org/whl/cu126"
-    if torch.cuda.is_available() and torch.cuda.get_device_capability(gpu) < _CUDA_13_CAPABILITY:
-        return f"install the build for older GPUs: {cuda_12}"
-    if torch.version.cuda and not torch.cuda.is_available():
-        return (
-            f"update the NVIDIA driver for CUDA {torch.version.cuda}, or install the build for older drivers: {cuda_12}"
-        )
-    return f"install a current build for CUDA: {install} --force-reinstall torch"
+def _installation_advice() -> str:
+    installed = "cpu"
+    if torch.version.hip:
+        installed = f"rocm{torch.version.hip}"
+    elif torch.version.cuda:
+        installed = f"cu{torch.version.cuda.replace('.', '')}"
+    return advise_on_unused_gpus(find_gpus(), installed, Installation.detect())
 
 
 def memory_error(device: torch.device, purpose: str) -> OutOfMemory:

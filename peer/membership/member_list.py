@@ -25,7 +25,8 @@ from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_
 from peer.net.dht_keys import SwarmSize
 from peer.net.records.liveness import LIFE_S, greatest_age_s, refresh_interval_s
 from peer.net.records.summary import StateSummary
-from peer.net.version import PROTOCOL, Version, describe_skew
+from peer.net.version import PROTOCOL, Version
+from peer.net.version_skew import describe_skew, describe_swarm_version
 from peer.net.wire.peer_pb2 import Message
 from peer.run.amendment import Amendment
 from peer.run.amendment_store import AmendmentStore
@@ -84,7 +85,7 @@ def require_compatible(members: Sequence[Member]) -> None:
         ConfigError: If all live members use a different protocol version. The error message includes both versions.
     """
     if (version := _foreign_version(members)) is not None:
-        raise ConfigError(describe_skew(version))
+        raise ConfigError(describe_swarm_version(version))
 
 
 def _foreign_version(members: Sequence[Member]) -> Version | None:
@@ -293,7 +294,7 @@ class MemberList:
             self._add(await self.network.members(self.run_id, everyone=True))
         version = _foreign_version(self._admitted)
         if version is not None and (version.protocol > PROTOCOL or not has_checkpoint):
-            raise ConfigError(describe_skew(version))
+            raise ConfigError(describe_swarm_version(version))
 
     def warn_of_other_versions(self) -> None:
         """Log at most one warning about older peers and one about newer peers."""

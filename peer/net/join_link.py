@@ -22,7 +22,7 @@ import base58
 
 from peer.errors import ConfigError
 from peer.net.addresses import Multiaddr, parse_bootstrap, parse_multiaddr
-from peer.net.version import describe_unknown_format
+from peer.net.version_skew import describe_unknown_format
 
 if TYPE_CHECKING:
     from peer.net.identity import Identity

@@ -7,7 +7,8 @@ from enum import IntEnum
 from ipaddress import ip_address
 
 from peer.net.addresses import format_address, ip_version, is_loopback, is_routable, parse_multiaddr
-from peer.net.interfaces import TAILSCALE, vpn_hosts
+from peer.net.interfaces import TAILSCALE, local_hosts, vpn_hosts
+from peer.system.wsl import MIRRORED_ADVICE, detect_wsl
 
 REMEDIES = (
     "put all machines into a VPN such as Tailscale, rent a server (peer run appoint), or forward the TCP ports 7700 "
@@ -44,6 +45,8 @@ def describe_scope(bootstraps: Sequence[str]) -> str:
     """Tell the maker of a link from where it can be used. The result continues the words "the link"."""
     best = max(bootstraps, key=scope_of)
     host = parse_multiaddr(best).host
+    if (wsl := detect_wsl()) and wsl.is_behind_nat and host in local_hosts().values():
+        return f"works only on this machine, because {host} is private to WSL2. To let others in, {MIRRORED_ADVICE}"
     return {
         Scope.MACHINE: "works only on this machine",
         Scope.LOCAL_NETWORK: f"works only on the network of {host}. To let others in, {REMEDIES}",

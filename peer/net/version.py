@@ -1,4 +1,4 @@
-"""Protocol version and version mismatch messages (see "Versions" in docs/protocol.md)."""
+"""The protocol version (see "Versions" in docs/protocol.md)."""
 
 from __future__ import annotations
 
@@ -13,8 +13,6 @@ PROTOCOL = 22
 Two peers are compatible if and only if their protocol versions match, regardless of their package versions.
 """
 
-UPGRADE = "in the peerloom clone, run: git pull && make install"
-
 
 @dataclass(frozen=True, order=True)
 class Version:
@@ -22,7 +20,7 @@ class Version:
 
     Attributes:
         protocol: Version of the wire protocol.
-        release: Package version, used only for display. Empty if the peer does not report it.
+        release: Package version, which a latecomer has to install. Empty if the peer does not report it.
     """
 
     protocol: int = PROTOCOL
@@ -37,26 +35,6 @@ class Version:
         return f"peerloom {self.release} (protocol {self.protocol})" if self.release else f"protocol {self.protocol}"
 
 
-def describe_skew(other: Version, who: str = "the peers of this run") -> str:
-    """Return a message that describes a version mismatch and explains which side must upgrade.
-
-    Args:
-        other: An incompatible version.
-        who: A plural noun phrase for the peers that use this version.
-    """
-    side = "this machine" if other.protocol > PROTOCOL else "those peers"
-    return f"{who} use {other}, but this machine has {Version()}; {side} must upgrade: {UPGRADE}"
-
-
-def describe_unknown_format(what: str) -> str:
-    """Return the error message for data that only a newer version can read.
-
-    Args:
-        what: Description of the data, used as the subject of the message.
-    """
-    return f"{what} is in a format unknown to {Version()}; this machine must upgrade: {UPGRADE}"
-
-
 def check_protocol(protocol: int) -> Refusal | None:
     """Return a refusal if the protocol version is incompatible, or None otherwise.
 
@@ -64,6 +42,5 @@ def check_protocol(protocol: int) -> Refusal | None:
     """
     if protocol == PROTOCOL:
         return None
-    side = "server" if protocol > PROTOCOL else "client"
     versions = f"the client uses {Version(protocol, '')} and the server uses {Version()}"
-    return Refusal("protocol", f"{versions}; the {side} must upgrade: {UPGRADE}")
+    return Refusal("protocol", f"{versions}; on the client, `peer doctor` says how to install the same version")

@@ -804,6 +804,8 @@ class Node:
                 logger.info("No bootstrap node is reachable (still retrying), so this peer starts its own swarm")
             if self.members.network.bootstraps:
                 logger.info("the join link %s", describe_scope(link.bootstraps))
+            if self.info.install_command:
+                logger.info("others can install this version with:\n  %s", self.info.install_command)
             logger.info("other peers can join with:\n  %s", self.info.join_command.format(link))
 
     def _describe_end(self, is_finished: bool) -> Stop:

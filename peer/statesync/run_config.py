@@ -28,7 +28,8 @@ from peer.net.base import IncomingStream, Member, Network, describe_isolation, f
 from peer.net.join_link import JoinLink
 from peer.net.records.liveness import is_fresh
 from peer.net.tickets import make_ticket
-from peer.net.version import PROTOCOL, Version, describe_unknown_format
+from peer.net.version import PROTOCOL, Version
+from peer.net.version_skew import describe_unknown_format
 from peer.net.wire.peer_pb2 import Fragment, Message, RunRequest
 from peer.run.definition import RESTRICTED, SIGNED_START_BYTES, FetchFile, Run
 from peer.statesync.transfer import IDLE_TIMEOUT_S, check_request, receive_fragments

@@ -89,21 +89,6 @@ def open_gpu(device: str) -> GpuUsage | None:
         return None
 
 
-def installed_gpus() -> list[str]:
-    """Return the names of this machine's NVIDIA GPUs, including GPUs that torch cannot use.
-
-    The list is empty if no NVIDIA driver is installed.
-    """
-    import pynvml
-
-    try:
-        pynvml.nvmlInit()
-        handles = map(pynvml.nvmlDeviceGetHandleByIndex, range(pynvml.nvmlDeviceGetCount()))
-        return [str(pynvml.nvmlDeviceGetName(handle)) for handle in handles]
-    except pynvml.NVMLError:
-        return []
-
-
 def process_name(pid: int) -> str:
     """Return the name and id of a process, such as "blender (process 1234)"."""
     try:

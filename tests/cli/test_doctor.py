@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
 from click.testing import CliRunner
 
 from peer.cli.doctor import command
@@ -25,6 +25,7 @@ from peer.lm.daemon.diagnostics import (
     check_reachability,
     check_run,
     check_swarm,
+    check_wsl,
     diagnose,
 )
 from peer.lm.manifest import Manifest
@@ -37,8 +38,11 @@ from peer.run.amendment_store import AmendmentStore
 from peer.run.organizer import create_run
 from peer.statesync.run_config import RunConfigServer
 from peer.system.home import Home
+from peer.system.torch_builds import TORCH_VERSION
+from peer.system.wsl import Wsl
 from tests.support import fork_server
-from tests.support.process_swarm import DEADLINE_S, ProcessSwarm, run_peer
+from tests.support.process_swarm import DEADLINE_S, PEER, ProcessSwarm, run_peer
+from tests.support.second_device import machines
 from tests.support.small_disk import SmallDisk
 
 PATIENT = """
@@ -57,14 +61,46 @@ ME, OTHER = (Identity(bytes([number]) * 32) for number in (1, 2))
 # ------------------------------------------------------------------ this machine
 
 
-def test_device_check_reports_missing_devices_and_unused_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert check_device("cpu", []).level == "ok"
-    assert check_device("cpu,cuda:99", []).level == "error"
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
-    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
-    assert check_device("auto", gpus=[]).level == "ok"
-    missed = check_device("auto", gpus=["NVIDIA GeForce RTX 4090"])
-    assert missed.level == "warning" and "RTX 4090" in missed.detail
+def test_device_check_reports_a_missing_device() -> None:
+    assert check_device("cpu").level == "ok"
+    assert check_device("cpu,cuda:99").level == "error"
+
+
+@pytest.mark.slow
+def test_a_card_with_an_old_driver_gets_the_build_for_it(tmp_path: Path) -> None:
+    machine = machines.Machine("NVIDIA GeForce RTX 3060", 12 << 30, driver="550.144.03", cuda_driver=12040)
+    done = subprocess.run(
+        [PEER, "doctor", "--model", "gpt-nano", "--home", tmp_path / "home", "--json"],
+        env=os.environ | machines.environment(machine, tmp_path),
+        capture_output=True,
+        check=True,
+    )
+    device = json.loads(done.stdout)["findings"][0]
+    assert device["level"] == "warning" and "RTX 3060" in device["detail"]
+    assert f"{sys.executable} -m pip install torch=={TORCH_VERSION}+cu126 " in device["detail"]
+
+
+@pytest.mark.parametrize(
+    ("wsl", "folder", "has_gpu", "level", "advice"),
+    [
+        (Wsl(1, False), "", False, "warning", "--set-version"),
+        (Wsl(2, True), "", False, "warning", "driver on Windows"),
+        (Wsl(2, True), "/mnt/c/Users/ann/peerloom", True, "warning", "--home"),
+        (Wsl(2, True), "/mnt/data/peerloom", True, "ok", "networkingMode=mirrored"),
+        (Wsl(2, False), "", True, "ok", "peer pause"),
+    ],
+)
+def test_wsl_check_advises_on_its_settings(
+    tmp_path: Path, wsl: Wsl, folder: str, has_gpu: bool, level: str, advice: str
+) -> None:
+    finding = check_wsl(wsl, Home(folder or tmp_path), has_gpu)
+    assert finding.level == level and advice in finding.detail
+
+
+def test_an_organizer_is_warned_of_the_nat_of_wsl(tmp_path: Path) -> None:
+    Home(tmp_path).organizer_key.touch()
+    levels = [check_wsl(Wsl(2, is_behind_nat), Home(tmp_path), True).level for is_behind_nat in (True, False)]
+    assert levels == ["warning", "ok"]
 
 
 @pytest.mark.parametrize(("missing_bytes", "level"), [(0, "ok"), (1, "warning")])

@@ -13,9 +13,10 @@ import pytest
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
 from peer.net.records.member import Member
-from peer.net.version import PROTOCOL, UPGRADE, Version
+from peer.net.version import PROTOCOL, Version
 from peer.statesync.run_config import RunConfigServer, fetch_run_config
 from peer.system import runtime
+from peer.system.installation import Installation, installer_command
 from tests.statesync.fake_donor import start_client
 from tests.statesync.test_run_config import serve_with, start_peer
 from tests.support.memory_swarm import MemorySwarm, tiny_run
@@ -24,8 +25,8 @@ from tests.support.process_swarm import ProcessSwarm, run_peer
 pytestmark = pytest.mark.virtual
 
 RUN = tiny_run(rounds=100_000)
-OLDER, NEWER = Version(PROTOCOL - 1, "0.0.7"), Version(PROTOCOL + 1, "77.0")
-both_directions = pytest.mark.parametrize(("other", "side"), [(OLDER, "those peers"), (NEWER, "this machine")])
+OLDER, NEWER = Version(PROTOCOL - 1, "0.0.7"), Version(PROTOCOL + 1, "77.0.1")
+both_directions = pytest.mark.parametrize("other", [OLDER, NEWER])
 
 
 @pytest.fixture
@@ -38,29 +39,35 @@ def announce(swarm: MemorySwarm, name: str, version: Version) -> None:
     swarm.hub.records[record.run_id, name] = record
 
 
-def assert_names_both(message: object, other: Version, side: str) -> None:
-    for part in (other.release, Version().release, f"{side} must upgrade", UPGRADE):
+def assert_names_both(message: object, other: Version, advice: str) -> None:
+    for part in (other.release, Version().release, advice):
         assert part in str(message)
 
 
+def command_for(version: Version) -> str:
+    command = Installation.detect().release_command(version.release)
+    assert f"v{version.release}" in command
+    return command
+
+
 @both_directions
-async def test_a_lone_record_of_another_version_only_warns(memory: MemorySwarm, other: Version, side: str) -> None:
+async def test_a_lone_record_of_another_version_only_warns(memory: MemorySwarm, other: Version) -> None:
     announce(memory, "eve", other)
     for round in (1, 2):  # without and with a checkpoint
         memory.messages.clear()
         assert (await memory.join("ann", rounds=1)).round == round
-        assert_names_both(memory.messages, other, side)
+        assert_names_both(memory.messages, other, command_for(NEWER) if other == NEWER else installer_command())
 
 
 @both_directions
 async def test_a_join_link_waits_for_a_compatible_peer_and_then_names_both_versions(
-    memory: MemorySwarm, other: Version, side: str
+    memory: MemorySwarm, other: Version
 ) -> None:
     announce(memory, "eve", other)
     fetch = partial(fetch_run_config, await start_client(memory.hub, "new"), RUN.link(), Manifest, memory.folder)
     with pytest.raises(ConfigError) as caught:
         await fetch()
-    assert_names_both(caught.value, other, side)
+    assert_names_both(caught.value, other, command_for(other))
     fetching = asyncio.create_task(fetch())
     await asyncio.sleep(10)
     await start_peer(memory.hub, "ann", RUN.link(), serve_with(RunConfigServer(RUN)))
@@ -118,5 +125,5 @@ def test_a_swarm_is_upgraded_peer_by_peer_behind_an_older_bootstrap(swarm: Proce
         ("run", "show", *manifest),
     ):
         done = run_peer(*arguments, "--home", swarm.folder / "late", status=1)
-        assert_names_both(done.stdout + done.stderr, NEWER, "this machine")
+        assert_names_both(done.stdout + done.stderr, NEWER, command_for(NEWER))
     assert not swarm.events("late", "start")

@@ -77,7 +77,7 @@ async def test_a_fetched_definition_equals_the_served_run(run: Manifest, tmp_pat
 
 @pytest.mark.parametrize("text", [b"", b"[]", b"{}", b'{"config": 1, "tokenizer": "bytes"}', b"[" * 100_000])
 def test_unknown_format_is_refused_with_advice(text: bytes) -> None:
-    with pytest.raises(ConfigError, match="this machine must upgrade"):
+    with pytest.raises(ConfigError, match="format unknown to"):
         parse_run_config(text)
 
 

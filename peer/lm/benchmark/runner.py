@@ -25,7 +25,6 @@ from peer.lm.benchmark import correctness, speed
 from peer.lm.benchmark.results import Result
 from peer.lm.benchmark.swarm import check_swarm
 from peer.lm.device import DTYPES, Backend, choose_backend, unused_gpu_warning
-from peer.system.gpu_usage import installed_gpus
 from peer.system.progress import activity
 from peer.system.subprocesses import core_count
 from peer.system.units import size
@@ -47,7 +46,7 @@ def choose_gpu(name: str) -> Backend:
     """
     backend = choose_backend(name)
     if name == "auto" and backend.device.type == "cpu":
-        why = unused_gpu_warning(name, backend.device, installed_gpus()) or "PyTorch finds no GPU"
+        why = unused_gpu_warning(name, backend.device) or "PyTorch finds no GPU"
         raise ConfigError(f"{why}. In a notebook, select a GPU as the accelerator. To test the CPU, add --device cpu")
     return backend
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -40,9 +41,10 @@ from peer.run.definition import Run
 from peer.run.organizer import own_peer_id
 from peer.statesync.run_config import fetch_run_config
 from peer.system import files
-from peer.system.gpu_usage import installed_gpus
 from peer.system.home import Home
+from peer.system.torch_builds import find_gpus
 from peer.system.units import counted, size
+from peer.system.wsl import MIRRORED_ADVICE, Wsl, detect_wsl
 
 WEIGHTS_BYTES, OPTIMIZER_BYTES = 4, 12
 """Bytes per parameter in a checkpoint, for the weights and the optimizer state (the anchor and AdamW's moments)."""
@@ -72,7 +74,9 @@ class Finding:
 def diagnose(config: Config, report: Callable[[Finding], None]) -> None:
     """Run all checks, and report each finding as soon as it is available."""
     home = Home(config.home)
-    report(check_device(config.device, installed_gpus()))
+    report(check_device(config.device))
+    if (wsl := detect_wsl()) is not None:
+        report(check_wsl(wsl, home, has_gpu=bool(find_gpus()) or torch.cuda.is_available()))
     parameters = read_status(home).parameters if os.path.exists(home.events) else 0
     # The run of a link is checked once it has been downloaded.
     if config.link is None and (config.run or config.model) and not home.is_library:
@@ -108,18 +112,40 @@ def _find_secret(config: Config) -> str:
     return ""
 
 
-def check_device(name: str, gpus: Sequence[str]) -> Finding:
+def check_device(name: str) -> Finding:
     """Check that torch can use the requested device.
 
-    A warning is reported if "auto" selects the CPU although NVIDIA GPUs are installed.
+    A warning is reported if "auto" selects the CPU although a GPU is installed.
     """
     try:
         backends = [choose_backend(each) for each in name.split(",")]
     except ConfigError as error:
         return Finding("device", "error", str(error))
-    if warning := unused_gpu_warning(name, backends[0].device, gpus):
+    if warning := unused_gpu_warning(name, backends[0].device):
         return Finding("device", "warning", warning)
     return Finding("device", "ok", f"{', '.join(map(str, backends))}, torch {torch.__version__}")
+
+
+def check_wsl(wsl: Wsl, home: Home, has_gpu: bool) -> Finding:
+    """Check the settings of the Windows Subsystem for Linux."""
+    if wsl.version == 1:
+        return Finding("WSL", "warning", "WSL1 cannot use a GPU; in PowerShell, run: wsl --set-version DISTRIBUTION 2")
+    problems = []
+    if not has_gpu:
+        problems.append("no GPU is visible; install its newest driver on Windows, not in Linux, and run wsl --update")
+    if re.match(r"/mnt/[a-z]/", f"{home.path.resolve()}/"):
+        problems.append(f"'{home.path}' is on a Windows drive, which is slow; choose a folder in ~ with --home")
+    if wsl.is_behind_nat and home.organizer_key.exists():
+        problems.append(f"other machines cannot connect to WSL2; unless your run has a public node, {MIRRORED_ADVICE}")
+    if problems:
+        return Finding("WSL", "warning", ". Also, ".join(problems))
+    network = f"behind NAT, which suffices to join a run. To start one without a public node, {MIRRORED_ADVICE}"
+    return Finding(
+        "WSL",
+        "ok",
+        "games on Windows are not noticed, so run peer pause first. "
+        f"WSL2 is {network if wsl.is_behind_nat else 'on the same network as Windows'}",
+    )
 
 
 def check_memory(run: Manifest, config: Config) -> Finding:

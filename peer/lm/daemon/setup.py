@@ -33,8 +33,8 @@ from peer.replica.checkpoints import checkpoint_list
 from peer.replica.state import shapes_of
 from peer.system import runtime
 from peer.system.cpu import avoid_fragmentation, keep_freed_memory, release_freed_memory
-from peer.system.gpu_usage import installed_gpus
 from peer.system.home import Home
+from peer.system.installation import installer_command
 from peer.system.progress import activity
 
 VALIDATION_TOKENS, MIN_SEQUENCES, MAX_SEQUENCES = 16_384, 8, 32
@@ -65,7 +65,7 @@ def set_up_training(
     """
     device = config.device if workers is None else workers.device(config.device)
     backend = choose_backend(device, config.dtype, config.compile)
-    if warning := unused_gpu_warning(device, backend.device, installed_gpus()):
+    if warning := unused_gpu_warning(device, backend.device):
         logger.warning("%s", warning)
     if backend.device.type == "cpu":
         (avoid_fragmentation if run.lora else keep_freed_memory)()
@@ -90,6 +90,7 @@ def set_up_training(
     info.model = run.model
     info.dtype = str(backend.dtype).removeprefix("torch.")
     info.join_command = "peer join {}"
+    info.install_command = installer_command()
 
     def measure_corpus() -> None:
         with suppress(PeerError):  # Errors are ignored because the size is used only for display.

@@ -26,6 +26,7 @@ from peer.events import EventRecord
 from peer.lm.daemon.config import Config
 from peer.run.definition import Run
 from peer.system.home import Home
+from peer.system.installation import package_command
 
 logger = logging.getLogger(__name__)
 
@@ -67,7 +68,7 @@ def event_listener(config: Config, run: Run, printer: Listener) -> Iterator[List
             found = importlib.util.find_spec(package)
             # `origin` is None if the name refers to a plain folder instead of an installed package.
             if found is None or found.origin is None:
-                raise ConfigError(f"--log {package} needs an optional dependency: pip install 'peerloom[{package}]'")
+                raise ConfigError(f"--log {package} needs an optional dependency: {package_command(package)}")
             track = partial(_log_to_wandb, project or DEFAULT_PROJECT) if package == "wandb" else _log_to_tensorboard
             listeners.append(stack.enter_context(tracker_thread(name, partial(track, config.home, run))))
 

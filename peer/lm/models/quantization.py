@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import importlib.util
 import logging
-import sys
 from typing import Any
 
 import torch
 from torch import nn
 
 from peer.errors import ConfigError
+from peer.system.installation import package_command
 
 BYTES_PER_WEIGHT = 1 / 2 + 1 / 64 + 4 / (64 * 256)
 """Four bits, an 8-bit scale for each block of 64 weights, and a float32 scale for each group of 256 blocks."""
@@ -24,7 +24,7 @@ def require_bitsandbytes() -> None:
     if importlib.util.find_spec("bitsandbytes") is None:
         raise ConfigError(
             "this run loads its base model in 4 bits, which requires bitsandbytes (the extra 'qlora'); install it "
-            f"with: {sys.executable} -m pip install bitsandbytes"
+            f"with: {package_command('bitsandbytes')}"
         )
 
 

@@ -180,7 +180,7 @@ def leveldb_log(data: bytes) -> Iterator[bytes]:
 
 def test_a_missing_package_is_reported_with_the_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "tensorboard", None)
-    message = r"--log tensorboard needs an optional dependency: pip install 'peerloom\[tensorboard\]'"
+    message = r"--log tensorboard needs an optional dependency: .* install tensorboard"
     with pytest.raises(ConfigError, match=message), log_to("tensorboard", Path()):
         pass
 

@@ -1,0 +1,141 @@
+"""Find this machine's GPUs without torch, and choose the build of torch that suits them.
+
+install.sh runs this module before anything else is installed, and it prints the name of the build. uv's own detection
+is not used, because it reads only the driver's version, and would give a GTX 1080 a build without kernels for it.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from peer.system.installation import Installation
+
+TORCH_VERSION = "2.13.0"
+"""The version in constraints.txt, which `CUDA_BUILDS` and `ROCM_BUILD` describe."""
+
+PCI_DEVICES = Path("/sys/bus/pci/devices")
+MIN_AMD_BYTES = 5 * 2**30
+"""An AMD GPU with less memory is assumed to be part of the processor, and is ignored."""
+
+
+@dataclass(frozen=True)
+class Gpu:
+    """A graphics card.
+
+    Attributes:
+        capability: The CUDA compute capability. It is None for AMD cards, and for NVIDIA cards without a driver.
+        driver: The major version of the NVIDIA driver, or 0 if there is none.
+    """
+
+    vendor: Literal["NVIDIA", "AMD"]
+    name: str
+    capability: tuple[int, int] | None = None
+    driver: int = 0
+
+
+@dataclass(frozen=True)
+class CudaBuild:
+    """A build of torch for NVIDIA cards. `name` is the one that download.pytorch.org and uv use."""
+
+    name: str
+    min_driver: int
+    min_capability: tuple[int, int]
+    max_capability: tuple[int, int]
+
+    def has_kernels(self, gpu: Gpu) -> bool:
+        """Return whether the build can use a card, given a recent driver. An unknown card is assumed to be recent."""
+        return gpu.vendor == "NVIDIA" and self.min_capability <= (gpu.capability or (8, 6)) <= self.max_capability
+
+    def runs_on(self, gpu: Gpu) -> bool:
+        """Return whether the build can use a card with its present driver."""
+        return self.has_kernels(gpu) and gpu.driver >= self.min_driver
+
+
+CUDA_BUILDS = (
+    CudaBuild("cu130", 580, (7, 5), (12, 9)),
+    CudaBuild("cu126", 525, (5, 0), (9, 9)),
+    CudaBuild("cu129", 525, (7, 5), (12, 9)),
+)
+"""The builds in order of preference. The first is the one on PyPI."""
+
+ROCM_BUILD = "rocm7.2"
+
+
+def choose_build(gpus: Sequence[Gpu]) -> str:
+    """Return the name of the build that can use the most NVIDIA cards, or else the one for AMD or for the CPU.
+
+    If only the driver is missing or too old, the result is the build that works once it has been updated.
+    """
+    best = max(CUDA_BUILDS, key=lambda build: (sum(map(build.runs_on, gpus)), sum(map(build.has_kernels, gpus))))
+    if any(map(best.runs_on, gpus)):
+        return best.name
+    if any(gpu.vendor == "AMD" for gpu in gpus):
+        return ROCM_BUILD
+    return best.name if any(map(best.has_kernels, gpus)) else "cpu"
+
+
+def advise_on_unused_gpus(gpus: Sequence[Gpu], installed: str, installation: Installation) -> str:
+    """Return what to do so that torch can use these cards, given the name of the build that cannot."""
+    wanted = choose_build(gpus)
+    install = f"install the build of PyTorch for it: {installation.torch_command(TORCH_VERSION, wanted)}"
+    if wanted == "cpu":
+        return "no supported version of PyTorch has kernels for it"
+    if wanted == ROCM_BUILD and installed.startswith("rocm"):
+        return (
+            "check that ROCm supports it, and give this user access to it: sudo usermod -aG render,video $USER, and "
+            "log in again"
+        )
+    build = next((each for each in CUDA_BUILDS if each.name == wanted), None)
+    if build is not None and not any(map(build.runs_on, gpus)):
+        found = max(gpu.driver for gpu in gpus)
+        problem = f"its driver {found} is too old" if found else "no driver is loaded"
+        update = f"{problem}, so install version {build.min_driver} or newer of NVIDIA's driver, and reboot"
+        return update if installed == wanted else f"{update}. Then {install}"
+    if installed == wanted:
+        return "check that nvidia-smi works, and reboot if the driver has just been updated"
+    return install
+
+
+def find_gpus(pci_devices: Path = PCI_DEVICES) -> list[Gpu]:
+    """Return this machine's NVIDIA and AMD cards, including those that torch cannot use."""
+    on_bus = [gpu for folder in sorted(pci_devices.glob("*")) if (gpu := _read_pci_device(folder))]
+    if known := _ask_nvidia_driver():
+        return [*known, *(gpu for gpu in on_bus if gpu.vendor == "AMD")]
+    return on_bus
+
+
+def _ask_nvidia_driver() -> list[Gpu]:
+    import pynvml
+
+    try:
+        pynvml.nvmlInit()
+        driver = int(str(pynvml.nvmlSystemGetDriverVersion()).partition(".")[0])
+        gpus = []
+        for handle in map(pynvml.nvmlDeviceGetHandleByIndex, range(pynvml.nvmlDeviceGetCount())):
+            major, minor = pynvml.nvmlDeviceGetCudaComputeCapability(handle)
+            gpus.append(Gpu("NVIDIA", str(pynvml.nvmlDeviceGetName(handle)), (major, minor), driver))
+    except pynvml.NVMLError:
+        return []
+    return gpus
+
+
+def _read_pci_device(folder: Path) -> Gpu | None:
+    with suppress(OSError, ValueError):
+        vendor = int((folder / "vendor").read_text(), 16)
+        is_display = int((folder / "class").read_text(), 16) >> 16 == 0x03
+        if is_display and vendor == 0x10DE:
+            return Gpu("NVIDIA", "NVIDIA GPU")
+        if is_display and vendor == 0x1002 and int((folder / "mem_info_vram_total").read_text()) >= MIN_AMD_BYTES:
+            return Gpu("AMD", "AMD GPU")
+    return None
+
+
+if __name__ == "__main__":
+    found = find_gpus()
+    print(f"peerloom: found {', '.join(gpu.name for gpu in found) or 'no NVIDIA or AMD GPU'}", file=sys.stderr)
+    print(choose_build(found))

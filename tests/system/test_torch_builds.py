@@ -1,0 +1,95 @@
+"""Each card gets a build of torch that has kernels for it and runs with its driver."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+
+from peer.system.installation import Installation
+from peer.system.torch_builds import CUDA_BUILDS, TORCH_VERSION, Gpu, advise_on_unused_gpus, choose_build, find_gpus
+from tests.support.markdown import ROOT
+from tests.support.second_device.machines import MACHINES
+from tests.support.second_device.nvml import StandInNvml
+
+# Capabilities are from developer.nvidia.com/cuda-gpus.
+GTX_780 = Gpu("NVIDIA", "GTX 780", (3, 5), 470)
+GTX_1080 = Gpu("NVIDIA", "GTX 1080", (6, 1), 580)
+RTX_3060 = Gpu("NVIDIA", "RTX 3060", (8, 6), 580)
+RTX_5090 = Gpu("NVIDIA", "RTX 5090", (12, 0), 580)
+NO_DRIVER = Gpu("NVIDIA", "NVIDIA GPU")
+RADEON = Gpu("AMD", "AMD GPU")
+
+
+@pytest.mark.parametrize(
+    ("gpus", "build"),
+    [
+        ([], "cpu"),
+        ([GTX_780], "cpu"),
+        ([GTX_1080], "cu126"),
+        ([RTX_3060], "cu130"),
+        ([RTX_5090], "cu130"),
+        ([replace(RTX_3060, driver=535)], "cu126"),
+        ([replace(RTX_5090, driver=570)], "cu129"),
+        ([replace(RTX_3060, driver=470)], "cu130"),
+        ([replace(GTX_1080, driver=470)], "cu126"),
+        ([NO_DRIVER], "cu130"),
+        ([RTX_3060, GTX_1080], "cu126"),
+        ([GTX_1080, RTX_5090], "cu130"),
+        ([RADEON], "rocm7.2"),
+        ([RTX_3060, RADEON], "cu130"),
+        ([GTX_780, RADEON], "rocm7.2"),
+    ],
+)
+def test_the_build_suits_the_cards_and_the_driver(gpus: list[Gpu], build: str) -> None:
+    assert choose_build(gpus) == build
+
+
+def test_the_builds_are_those_of_the_pinned_torch() -> None:
+    assert f"\ntorch=={TORCH_VERSION}\n" in (ROOT / "constraints.txt").read_text()
+    if torch.__version__.partition("+")[0] == TORCH_VERSION:
+        for build in CUDA_BUILDS:
+            kernels = torch.cuda.PYTORCH_RELEASES_CODE_CC[f"{build.name[2:4]}.{build.name[4]}"]["x86_64"]
+            assert (build.min_capability, build.max_capability[0]) == (divmod(min(kernels), 10), max(kernels) // 10)
+
+
+@pytest.mark.parametrize(
+    ("gpu", "installed", "steps"),
+    [
+        (GTX_1080, "cu130", {"+cu126"}),
+        (RTX_3060, "cpu", {"+cu130"}),
+        (RTX_3060, "cu130", {"nvidia-smi"}),
+        (NO_DRIVER, "cu130", {"version 580"}),
+        (replace(GTX_1080, driver=470), "cu130", {"version 525", "+cu126"}),
+        (RADEON, "cu130", {"+rocm7.2"}),
+        (RADEON, "rocm7.2.26015", {"usermod"}),
+        (GTX_780, "cu130", set()),
+    ],
+)
+def test_the_advice_has_the_steps_that_are_needed_and_no_others(gpu: Gpu, installed: str, steps: set[str]) -> None:
+    advice = advise_on_unused_gpus([gpu], installed, Installation("pip install"))
+    known = ("+cu126", "+cu130", "+rocm7.2", "+cpu", "version 525", "version 580", "nvidia-smi", "usermod")
+    assert {step for step in known if step in advice} == steps
+
+
+def test_cards_are_found_without_a_driver_and_integrated_ones_are_ignored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    devices = {
+        "GeForce": {"vendor": "0x10de", "class": "0x030000"},
+        "GeForce's audio": {"vendor": "0x10de", "class": "0x040300"},
+        "Intel": {"vendor": "0x8086", "class": "0x030000"},
+        "Radeon": {"vendor": "0x1002", "class": "0x030000", "mem_info_vram_total": "12868124672"},
+        "Ryzen": {"vendor": "0x1002", "class": "0x030000", "mem_info_vram_total": "536870912"},
+    }
+    for name, files in devices.items():
+        (tmp_path / name).mkdir()
+        for file, text in files.items():
+            (tmp_path / name / file).write_text(f"{text}\n")
+    monkeypatch.setitem(sys.modules, "pynvml", StandInNvml(MACHINES["amd"]))
+    assert find_gpus(tmp_path) == [NO_DRIVER, RADEON]
+    monkeypatch.setitem(sys.modules, "pynvml", StandInNvml(MACHINES["two-t4"]))
+    assert find_gpus(tmp_path) == [*[Gpu("NVIDIA", "Tesla T4", (7, 5), 580)] * 2, RADEON]
