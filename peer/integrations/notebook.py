@@ -2,19 +2,23 @@
 
 Example:
     ```python
-    with NotebookPeer("~/my-run", link, "--max-upload", "20Mbit") as joined:
+    with NotebookPeer("~/my-run", read_link(), "--max-upload", "20Mbit") as joined:
         watch(joined)
     ```
 
-Interrupting the cell makes the peer save and leave. Running the cell again resumes.
+Interrupting the cell makes the peer save and leave. Running the cell again resumes. Notebooks are often shared
+with their outputs, so these never contain a join link.
 """
 
 from __future__ import annotations
 
+import getpass
 import io
 import os
+import re
 import time
 from contextlib import ExitStack, suppress
+from importlib import import_module
 from typing import Self
 
 from matplotlib.figure import Figure
@@ -22,10 +26,44 @@ from matplotlib.figure import Figure
 from peer.errors import ConfigError, PeerError
 from peer.monitoring.dashboard import overview as dashboard
 from peer.monitoring.status import Status
+from peer.net.join_link import PREFIX, JoinLink
 from peer.system.home import Home
-from peer.system.subprocesses import ChildProcesses, core_count
+from peer.system.subprocesses import CHECKPOINT_GRACE_S, ChildProcesses, core_count
 
 POLL_S = 1.0
+
+
+def read_link(secret: str = "PEERLOOM_LINK") -> str:
+    """Return the join link from Kaggle's or Colab's secrets, or else ask for it without showing it.
+
+    Args:
+        secret: The name of the secret.
+
+    Raises:
+        ConfigError: If the link is damaged, or if there is no such secret and the notebook runs unattended.
+    """
+    try:
+        text = _read_secret(secret) or getpass.getpass(f"This notebook has no secret {secret}. Paste the join link: ")
+    except (NotImplementedError, EOFError):
+        raise ConfigError(
+            f"store the join link as a secret named {secret}, and give this notebook access to it"
+        ) from None
+    return str(JoinLink.parse(text))
+
+
+def _read_secret(name: str) -> str:
+    # Each store has its own exceptions. Kaggle is first, because it also has Colab's package.
+    with suppress(Exception):
+        try:
+            kaggle = import_module("kaggle_secrets")
+        except ImportError:
+            return str(import_module("google.colab.userdata").get(name))
+        return str(kaggle.UserSecretsClient().get_secret(name))
+    return ""
+
+
+def _hide_links(text: str) -> str:
+    return re.sub(rf"{PREFIX}\w+", "LINK", text)
 
 
 class NotebookPeer:
@@ -34,7 +72,8 @@ class NotebookPeer:
     The output is written to HOME/log.txt. The process does not outlive the kernel.
 
     Args:
-        home: The peer's home folder.
+        home: The peer's home folder. It holds the link and the keys, so it must not be in a folder that is published,
+            such as Kaggle's working folder.
         *arguments: The arguments of `peer join`.
         threads: Number of CPU threads. Defaults to the number of cores.
 
@@ -55,7 +94,7 @@ class NotebookPeer:
         self.home.create()
         self._earlier_start = self._read_status().started
         with ExitStack() as stack:
-            children = stack.enter_context(ChildProcesses(self.home.path, self._threads))
+            children = stack.enter_context(ChildProcesses(self.home.path, self._threads, CHECKPOINT_GRACE_S))
             log = self.home.path / "log.txt"
             self._child = children.launch(log, "join", *self._arguments, "--home", str(self.home.path))
             self._resources = stack.pop_all()
@@ -81,7 +120,7 @@ class NotebookPeer:
         exit_status = self._child.process.poll()
         self.status = self._read_status()
         if exit_status:
-            raise PeerError(f"the peer has failed with exit status {exit_status}{self._child.log_tail()}")
+            raise PeerError(f"the peer has failed with exit status {exit_status}{_hide_links(self._child.log_tail())}")
         return exit_status is None
 
     def wait_for_link(self) -> str:
@@ -100,7 +139,7 @@ class NotebookPeer:
             lines = [f"{label:<12} {text}" for label, text in dashboard.lines(self.status)]
         else:
             lines = self._child.last_lines()
-        return "\n  ".join([f"{self.home.path.name}:", *lines])
+        return _hide_links("\n  ".join([f"{self.home.path.name}:", *lines]))
 
     def _read_status(self) -> Status:
         with suppress(ConfigError):  # The home is still empty.

@@ -18,7 +18,10 @@ from pathlib import Path
 from typing import Any
 
 GRACE_S = 15.0
-"""Seconds to wait after SIGTERM before sending SIGKILL. A daemon needs at most ten seconds to shut down."""
+"""Seconds to wait after SIGTERM before sending SIGKILL. A daemon needs at most ten seconds to leave its swarm."""
+
+CHECKPOINT_GRACE_S = 300.0
+"""Replaces `GRACE_S` for a daemon whose last checkpoint matters, since a large one takes long to write."""
 
 LOG_TAIL_LINES = 6
 LOG_TAIL_BYTES = 4096
@@ -54,10 +57,12 @@ class ChildProcesses:
     Args:
         folder: Directory in which a home folder is created for each child process.
         threads: Number of torch threads per child process.
+        grace_s: Seconds that the child processes get to exit.
     """
 
-    def __init__(self, folder: Path, threads: int) -> None:
+    def __init__(self, folder: Path, threads: int, grace_s: float = GRACE_S) -> None:
         self._folder = folder
+        self._grace_s = grace_s
         # If the total number of torch threads exceeds the number of cores, each step is 10 to 100 times slower.
         self._environment = {**os.environ, "OMP_NUM_THREADS": str(threads)}
         self._children: list[ChildProcess] = []
@@ -94,10 +99,10 @@ class ChildProcesses:
         return child
 
     def stop(self, children: list[ChildProcess]) -> None:
-        """Terminate child processes with SIGTERM, and kill any that are still running after `GRACE_S` seconds."""
+        """Terminate child processes with SIGTERM, and kill any that are still running after `grace_s` seconds."""
         for child in children:
             child.process.send_signal(signal.SIGTERM)
-        deadline = time.monotonic() + GRACE_S
+        deadline = time.monotonic() + self._grace_s
         for child in children:
             _reap(child.process, max(0.0, deadline - time.monotonic()))
 

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import sys
+import threading
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import nbformat
@@ -13,7 +16,8 @@ import pytest
 from nbclient import NotebookClient
 from safetensors.torch import load_file
 
-from peer.integrations.notebook import NotebookPeer
+from peer.integrations.notebook import NotebookPeer, read_link
+from peer.net.join_link import JoinLink
 from peer.replica.checkpoints import checkpoint_list
 from tests.support.memory_swarm import CORPUS
 from tests.support.process_swarm import DEADLINE_S, Processes
@@ -22,11 +26,13 @@ from tests.support.tiny_llama import save_tiny_llama
 pytestmark = [pytest.mark.realtime, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
+SLOW_SAVE_S = 26.0  # as for gpt-720m
 
 
 @pytest.fixture(autouse=True)
 def installed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
+    monkeypatch.setenv("HOME", str(tmp_path))
     for name in ("IPYTHONDIR", "JUPYTER_RUNTIME_DIR"):
         monkeypatch.setenv(name, str(tmp_path / name))
 
@@ -39,37 +45,80 @@ def execute(notebook: Any, folder: Path, **options: Any) -> list[Any]:
 
 
 def execute_example(name: str, folder: Path, **parameters: Any) -> list[Any]:
+    """Run a notebook in FOLDER/working, and check that neither it nor that folder gives away a link or a key."""
     notebook = nbformat.read(EXAMPLES / name, as_version=4)
     for cell in notebook.cells:
         if "parameters" in cell.metadata.get("tags", ()):
             cell.source += "".join(f"\n{key} = {value!r}" for key, value in parameters.items())
-    outputs = execute(notebook, folder, skip_cells_with_tag="install")
+    (working := folder / "working").mkdir()
+    outputs = execute(notebook, working, skip_cells_with_tag="install")
     assert any("image/png" in each.get("data", ()) for each in outputs)
+    nbformat.write(notebook, working / name)
+    saved = [path for path in working.rglob("*") if path.is_file()]
+    assert [path for path in saved if path.suffix == ".key" or re.search(rb"peerloom:\w", path.read_bytes())] == []
     return outputs
 
 
 def test_the_benchmark_notebook_passes_and_trains_a_swarm(processes: Processes) -> None:
     run = ["--model", "gpt-nano", "--tokens", "40k"]
-    outputs = execute_example("benchmark.ipynb", processes.folder, DEVICES=["cpu", "cpu"], RUN=run, FOLDER=".")
-    report = (processes.folder / "report.md").read_text()
+    outputs = execute_example("benchmark.ipynb", processes.folder, DEVICES=["cpu", "cpu"], RUN=run)
+    report = (processes.folder / "working" / "report.md").read_text()
     assert "peer benchmark: passed" in report and "no GPU was tested" in report, report
     assert "| swarm on cpu and cpu | pass |" in report
-    assert [processes.events(name, "stop")[-1]["verdict"] for name in ("ann", "ben")] == ["one-model"] * 2
-    assert "The whale" in "".join(each.get("text", "") for each in outputs)
+    verdicts = [processes.events(f"peerloom-demo/{name}", "stop")[-1]["verdict"] for name in ("ann", "ben")]
+    assert verdicts == ["one-model"] * 2
+    assert "Once upon a time" in "".join(each.get("text", "") for each in outputs)
 
 
-def test_the_join_notebook_fine_tunes_and_exports_an_adapter(processes: Processes) -> None:
+KAGGLE_SECRETS = """
+class UserSecretsClient:
+    def get_secret(self, label):
+        return {secrets!r}[label]
+"""
+
+
+def test_the_join_notebook_fine_tunes_and_exports_an_adapter(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder = processes.folder
     base = save_tiny_llama(folder / "base")
     local = ["--init", str(base), "--data", str(CORPUS), "--listen", "127.0.0.1", "--no-lan", "--device", "cpu"]
     processes.start("ann", "join", *local, "--lora", "2", "--peers", "2", "--home", folder / "ann")
     processes.until(lambda: processes.events("ann", "start"))
-    link = processes.events("ann", "start")[0]["link"]
-    outputs = execute_example("join.ipynb", folder, LINK=link, OPTIONS=local, HOME="ben")
+    secrets = {"PEERLOOM_LINK": processes.events("ann", "start")[0]["link"]}
+    (folder / "kaggle_secrets.py").write_text(KAGGLE_SECRETS.format(secrets=secrets))
+    monkeypatch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
+    outputs = execute_example("join.ipynb", folder, OPTIONS=local)
     assert any("All rounds are done" in each.get("data", {}).get("text/plain", "") for each in outputs)
-    assert processes.events("ben", "stop")[-1]["verdict"] == "one-model"
-    adapter = load_file(folder / "our-model" / "adapter_model.safetensors")
+    assert processes.events("peerloom-home", "stop")[-1]["verdict"] == "one-model"
+    adapter = load_file(folder / "working" / "our-model" / "adapter_model.safetensors")
     assert any(weight.any() for name, weight in adapter.items() if "lora_B" in name)
+
+
+def test_the_link_comes_from_colabs_secrets_or_else_from_a_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
+    stored, pasted = (str(JoinLink(digit * 32)) for digit in "12")
+    userdata = SimpleNamespace(get={"PEERLOOM_LINK": stored}.__getitem__)
+    monkeypatch.setitem(sys.modules, "google.colab.userdata", userdata)
+    monkeypatch.setattr("getpass.getpass", lambda _: f" {pasted}\n")
+    assert read_link() == stored
+    assert read_link("OTHER") == pasted
+
+
+def test_an_unattended_notebook_without_the_secret_names_it(tmp_path: Path) -> None:
+    cell = nbformat.v4.new_code_cell("from peer.integrations.notebook import read_link; read_link()")
+    (error,) = execute(nbformat.v4.new_notebook(cells=[cell]), tmp_path, allow_errors=True)
+    assert error.ename == "ConfigError" and "PEERLOOM_LINK" in error.evalue
+
+
+def test_an_interrupted_peer_gets_the_time_that_it_needs_to_save(processes: Processes) -> None:
+    options = ["--model", "gpt-nano", "--duration", "1h", "--listen", "127.0.0.1", "--no-lan", "--device", "cpu"]
+    with NotebookPeer(processes.folder / "ann", *options, threads=1) as ann:
+        wait_until_shown(processes, ann, "Training alone")
+        holder = ann.home.holder()
+        assert holder is not None
+        os.kill(holder.pid, signal.SIGSTOP)
+        threading.Timer(SLOW_SAVE_S, os.kill, [holder.pid, signal.SIGCONT]).start()
+    assert processes.events("ann", "stop") and processes.events("ann", "checkpoint")
 
 
 def test_a_notebook_shows_why_a_peer_cannot_start_and_what_it_does_after_a_restart(processes: Processes) -> None:
@@ -80,6 +129,7 @@ def test_a_notebook_shows_why_a_peer_cannot_start_and_what_it_does_after_a_resta
         with NotebookPeer(processes.folder / "ann", *run, *local, threads=1) as ann:
             wait_until_shown(processes, ann, "Training alone")
             assert not re.search(r"\bnan\b", ann.describe())
+            assert ann.wait_for_link() not in ann.describe()
             raise KeyboardInterrupt
 
     for _ in range(2):
