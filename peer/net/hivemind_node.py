@@ -131,9 +131,8 @@ def load_hivemind() -> tuple[Any, Any]:
 
 @functools.cache
 def _patch_hivemind() -> tuple[Any, Any]:
-    node, daemon = import_hivemind("dht.node"), import_hivemind("p2p.p2p_daemon")
+    node = import_hivemind("dht.node")
     node.DHTProtocol = _limited_protocol(node.DHTProtocol)
-    daemon.P2P.DHT_MODE_MAPPING["server"]["connGrace"] = f"{CONNECTION_S}s"
     return node, import_hivemind("p2p.p2p_daemon_bindings.control")
 
 
@@ -208,7 +207,11 @@ async def start_p2pd(
         if os.getpid() == owner_pid:  # forked workers must not terminate p2pd
             p2p._terminate()
 
-    private: Any = type("P2P", (hivemind.P2P,), {"_UNIX_SOCKET_PREFIX": f"/unix{folder}/", "__del__": finalize})
+    # p2pd ignores `use_relay=False`. Only its configuration file keeps it from relaying for strangers.
+    (folder / "config.json").write_text('{"Relay": {"Enabled": false}}')
+    flags = {"dhtServer": 1, "connGrace": f"{CONNECTION_S}s", "f": folder / "config.json"}
+    overrides = {"_UNIX_SOCKET_PREFIX": f"/unix{folder}/", "DHT_MODE_MAPPING": {"server": flags}, "__del__": finalize}
+    private: Any = type("P2P", (hivemind.P2P,), overrides)
     with reserved_port(port) as free:
         hosts = [format_transport(host, free) for host in ([listen] if listen else ["0.0.0.0", "::"])]
         creating = asyncio.ensure_future(
@@ -220,8 +223,10 @@ async def start_p2pd(
                 host_maddrs=hosts,
                 announce_maddrs=[format_transport(announce[0], announce[1] or free)] if announce else None,
                 nat_port_map=False,
-                # Disable libp2p relaying, which would forward gigabytes of traffic for other peers.
+                # p2pd is old, so strangers get to reach as little of it as possible (see docs/security.md).
                 use_relay=False,
+                auto_nat=False,
+                tls=False,  # leaves Noise, which parses no certificates
                 startup_timeout=STARTUP_TIMEOUT_S,
                 idle_timeout=IDLE_TIMEOUT_S,
             )

@@ -6,16 +6,20 @@ import asyncio
 import math
 import os
 import random
+import re
 import signal
+import socket
 import stat
 import subprocess
 import sys
 import time
+from contextlib import closing
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from peer.net import dht as dht_module
@@ -28,6 +32,7 @@ from peer.net.hivemind_import import import_hivemind
 from peer.net.hivemind_node import HivemindNode, limit_storage
 from peer.net.identity import Identity
 from tests.net.discovery import ME, OTHER, StartNode, find_each_other, local, record, wait_for_records, wait_until
+from tests.support.markdown import section
 
 
 def node_of(dht: Dht) -> HivemindNode:
@@ -85,7 +90,26 @@ def test_full_node_refuses_new_values_and_renews_existing_ones() -> None:
 
 async def test_only_this_user_can_control_p2pd(start: StartNode) -> None:
     node = await start("a")
-    assert [stat.S_IMODE(socket.parent.stat().st_mode) for socket in sockets_of(node)] == [0o700, 0o700]
+    assert [stat.S_IMODE(path.parent.stat().st_mode) for path in sockets_of(node)] == [0o700, 0o700]
+
+
+async def test_p2pd_exposes_only_what_the_security_page_says(start: StartNode) -> None:
+    node = node_of(await start("a"))
+    sockets = psutil.Process(node.pid).net_connections()
+    assert {(each.type, each.laddr.port) for each in sockets} == {(socket.SOCK_STREAM, node.port)}
+
+    with socket.create_connection(("127.0.0.1", node.port), 60) as plain, plain.makefile("rb") as answers:
+        plain.sendall(b"\x13/multistream/1.0.0\n\x0b/tls/1.0.0\n\x07/noise\n")
+        assert [answers.readline()[1:] for _ in range(3)] == [b"/multistream/1.0.0\n", b"na\n", b"/noise\n"]
+
+    stranger = node_of(await start("b"))._p2p._client
+    await stranger.connect(node._p2p.peer_id, node._p2p._visible_maddrs)
+    _, reader, writer = await stranger.stream_open(node._p2p.peer_id, ["/ipfs/id/1.0.0"])
+    with closing(writer):
+        identify = await reader.read()
+    name = r"/(?:ipfs|libp2p|meshsub|floodsub)/[a-z0-9./]+|DHTProtocol\.\w+|peerloom\.\w+"
+    documented = re.findall(name, section("security.md", "The DHT daemon"))
+    assert set(re.findall(name, identify.decode("latin-1"), re.ASCII)) == set(documented)
 
 
 async def request_store(
