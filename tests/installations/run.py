@@ -72,7 +72,7 @@ def install_as_notebook(environment: Environment, wheel: Path, preinstalled: Pat
         for cell in json.loads(notebook.read_text())["cells"]
         if "install" in cell["metadata"].get("tags", ())
     }
-    (environment.folder / "install.ipy").write_text(re.sub(r"git\+\S+", str(wheel), cell))
+    (environment.folder / "install.ipy").write_text(re.sub(r"\S*https://\S+", str(wheel), cell))
     environment.run(environment.python, "-m", "IPython", "install.ipy")
     after = environment.versions()
     if "peerloom" not in after:
