@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 import json
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -30,6 +30,7 @@ from peer.lm.models.configs import preset_names
 from peer.monitoring.status import read_status
 from peer.net.base import IncomingStream, Member
 from peer.net.dht import dht_key, open_record, sign_record
+from peer.net.dht_keys import key_of
 from peer.net.hivemind_node import CHECK_IN
 from peer.net.identity import Identity, issue_certificate, root_certificate, signer_of
 from peer.net.join_link import JoinLink
@@ -98,8 +99,9 @@ class Recording:
     def record_of(self, identity: Identity) -> Member:
         """Return a live record of a peer on the in-memory network."""
         recorded = open_record(bytes.fromhex(self.data["record"]))
-        own = {"peer_id": identity.peer_id, "ticket": self.run.ticket(identity.peer_id)}
-        return replace(recorded, **own, addresses=(f"{identity.peer_id}:1",), expires_s=runtime.time() + 60)
+        peer_id = identity.peer_id
+        live = replace(recorded, addresses=(f"{peer_id}:1",), expires_s=runtime.time() + 60)
+        return replace(live, peer_id=peer_id, ticket=self.run.ticket(peer_id))
 
 
 @contextmanager
@@ -137,10 +139,11 @@ def decode(delta: Delta, like: Tensors) -> Tensors:
     return dense
 
 
-READINGS: dict[str, Callable[[Recording], Awaitable[Any]]] = {}
+Reading = Callable[[Recording], Coroutine[Any, Any, Any]]
+READINGS: dict[str, Reading] = {}
 
 
-def reading(function: Callable[[Recording], Awaitable[Any]]) -> Callable[[Recording], Awaitable[Any]]:
+def reading(function: Reading) -> Reading:
     """Register a reading under the name of its function."""
     READINGS[function.__name__] = function
     return function
@@ -206,7 +209,11 @@ async def dht_record(recording: Recording) -> Any:
     member = open_record(signed)
     assert sign_record(member, recording.member) == signed
     assert recording.run.check_ticket(member.peer_id, member.ticket) is None
-    return [dht_key(signed, member.expires_s, recording.data["time_s"]), member.addresses, member.round, member.shard]
+    return {
+        "key": dht_key(signed, member.expires_s, recording.data["time_s"]),
+        "keys in other swarms": [key_of(member.peer_id, size) for size in (1, 30, 100, 10**6)],
+        "contents": [member.addresses, member.round, member.shard],
+    }
 
 
 @reading
@@ -282,14 +289,14 @@ def payload_of(messages: list[Message]) -> bytes:
 async def exchanges(recording: Recording) -> Any:
     """Today's code takes each role against a recorded partner, with each codec."""
     weights = recording.state().weights
-    results = {}
+    results: dict[str, dict[str, Any]] = {}
     for name, exchange in recording.data["exchanges"].items():
         protocol = side_of(exchange, weights, exchange["is_initiator"])
         sent = play(protocol, weights, parse(exchange["partner"]))
         assert protocol.delta is not None
         results[name] = {"state": protocol.state.value, "payload": payload_of(sent).hex()}
         if protocol.is_encoder:  # Its partner has computed the delta, so it does not depend on this machine's rounding.
-            results[name]["delta"] = sample(decode(protocol.delta, weights))  # type: ignore[assignment]
+            results[name]["delta"] = sample(decode(protocol.delta, weights))
     return results
 
 

@@ -19,6 +19,8 @@ from tests.support.memory_swarm import CORPUS
 from tests.support.process_swarm import DEADLINE_S, Processes, run_peer
 from tests.support.tiny_llama import save_tiny_llama
 
+pytestmark = pytest.mark.realtime
+
 ROOT = Path(__file__).parents[2]
 LOCAL = ("--listen", "127.0.0.1", "--no-lan", "--device", "cpu")
 
