@@ -325,7 +325,8 @@ class Alarm(Event):
         loss has jumped), "loss-explosion" (training loss has more than doubled),
         "distrust" (partners send harmful or invalid deltas), "no-exchanges" (none for several
         rounds, although other peers are online), "error" (an unexpected exception has ended an exchange or a request),
-        "relay" (the public node cannot carry the traffic of peers behind NAT)
+        "relay" (the public node cannot carry the traffic of peers behind NAT),
+        "stale-link" (the addresses in the join link no longer lead to the swarm)
         or "bootstrap" (a bootstrap address answers with another identity)
     on: true when the problem begins, false when it ends
     detail: explanation and suggested action

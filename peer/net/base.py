@@ -78,6 +78,19 @@ class BootstrapFailure:
         )
 
 
+@dataclass(frozen=True)
+class StaleLink:
+    """Evidence that newcomers cannot enter the swarm through the addresses in its join link.
+
+    Attributes:
+        detail: A description of the problem and its remedy.
+        concerns_members: Whether anyone but the organizer needs to know. A node that is merely off harms no member.
+    """
+
+    detail: str
+    concerns_members: bool = True
+
+
 def describe_isolation(network: Network) -> str:
     """Return the addresses that an isolated peer has tried, and what has to change."""
     if impostors := [each.detail for each in network.bootstrap_failures if each.found_key]:
@@ -297,6 +310,10 @@ class Network(Protocol):
     @property
     def bootstrap_failures(self) -> tuple[BootstrapFailure, ...]:
         """The configured bootstrap nodes to which this peer is not connected."""
+
+    @property
+    def stale_link(self) -> StaleLink | None:
+        """Why the addresses in the join link seem to have gone stale, or None if they do not."""
 
     @property
     def reachability(self) -> Reachability:

@@ -68,7 +68,7 @@ def describe_attempts(bootstraps: Sequence[str]) -> str:
     advice = {
         Scope.VPN: "Check that this machine is in the same VPN, and that the organizer's peer is running",
         Scope.INTERNET: "Check this machine's connection. The organizer has to keep that node running, with this TCP "
-        "port and the one next to it open, or send a newer link",
+        "port and the one next to it open, or send a newer link if its address has changed",
     }.get(
         max(map(scope_of, bootstraps), default=Scope.INTERNET),
         f"If you are on that network, check that the organizer's peer is running. If not, the organizer has to "

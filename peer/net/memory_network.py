@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from peer.errors import PeerError, Unreachable
-from peer.net.base import Access, BootstrapFailure, Member, Reachability, Serve, Stream
+from peer.net.base import Access, BootstrapFailure, Member, Reachability, Serve, StaleLink, Stream
 from peer.net.dht_keys import SwarmSize, key_of
 from peer.net.lookup import look_up
 from peer.net.records.liveness import RETENTION_S
@@ -158,6 +158,11 @@ class MemoryNetwork:
     def bootstrap_failures(self) -> tuple[BootstrapFailure, ...]:
         """Always empty, since a hub needs no bootstrap nodes."""
         return ()
+
+    @property
+    def stale_link(self) -> StaleLink | None:
+        """Always None, since a hub needs no addresses."""
+        return None
 
     @property
     def reachability(self) -> Reachability:

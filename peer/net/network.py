@@ -34,6 +34,7 @@ from peer.net.base import (
     Member,
     Reachability,
     Serve,
+    StaleLink,
     Stream,
     cancel_tasks,
     wait_for_event,
@@ -46,6 +47,7 @@ from peer.net.identity import FILE_NAME, Identity
 from peer.net.interfaces import local_hosts, source_host, vpn_hosts
 from peer.net.lan_discovery import Announcement, LanDiscovery, is_own_address, own_host
 from peer.net.limits import LoadMonitor, RateLimits
+from peer.net.link_monitor import CHECK_S, LinkMonitor
 from peer.net.nat_traversal import NatTraversal
 from peer.net.reachability import ReachabilityMonitor
 from peer.net.relay import RelayServer
@@ -166,6 +168,7 @@ class InternetNetwork:
         self._tasks: list[asyncio.Task[None]] = []
         self._serve: Serve = lambda stream: stream.close()
         self._home = home
+        self._stale_link: StaleLink | None = None
         self._last_file = home / LAST_FILE
         self._last_file_lock = asyncio.Lock()
         self._last_expiry_s = 0.0
@@ -197,6 +200,8 @@ class InternetNetwork:
             await self._find_hosts()
             self._monitor.dht_port = self._dht_outside or self._dht.port
             self._tasks = [start_service(self._monitor.run(self._choose_dht_mode)), start_service(self._advertise())]
+            if not self._is_client:
+                self._tasks.append(start_service(self._watch_link()))
             if self._lan is not None:
                 self._tasks.append(start_service(self._lan.run()))
                 if self._dht.is_isolated or not self._bootstraps:
@@ -264,6 +269,11 @@ class InternetNetwork:
     def bootstrap_failures(self) -> tuple[BootstrapFailure, ...]:
         """The configured bootstrap nodes to which this peer is not connected."""
         return self._dht.bootstrap_failures
+
+    @property
+    def stale_link(self) -> StaleLink | None:
+        """Why the addresses in the join link seem to have gone stale, or None if they do not."""
+        return self._stale_link
 
     @property
     def reachability(self) -> Reachability:
@@ -395,6 +405,21 @@ class InternetNetwork:
     def _is_entry(self) -> bool:
         """Whether other peers depend on this node, because it is a public server or has no bootstrap node itself."""
         return self._is_public or not self._dht.bootstraps
+
+    async def _watch_link(self) -> None:
+        """Check the addresses through which newcomers enter: this node's own, or else those of its bootstrap nodes."""
+        monitor = LinkMonitor(self._home)
+        await self._monitor.measured.wait()
+        while True:
+            if not self._is_entry:
+                nodes = self._dht.bootstraps
+                self._stale_link = await monitor.check_bootstraps(nodes, len(self.bootstrap_failures), self.is_isolated)
+            elif self._announce is None:
+                self._stale_link = await monitor.check_detected_address(self.bootstraps)
+            else:
+                own = parse_multiaddr(self.bootstraps[0])
+                self._stale_link = await monitor.check_announced_address(own, self._monitor.seen_host)
+            await asyncio.sleep(CHECK_S)
 
     async def _choose_dht_mode(self) -> None:
         """Store records only if other nodes can read them. On a private network, nobody can check that."""

@@ -79,6 +79,7 @@ class ReachabilityMonitor:
         addresses: Verified addresses of this peer, in order of preference.
         dht_port: The external port of this peer's DHT node. The caller sets it before `run`.
         dht_hosts: For each IP version, the host at which that port has been reached.
+        seen_host: The host from which another peer has last seen this one connect, whatever it announces.
         may_register: Whether to register with relays.
         has_observers: Whether the latest check has found any peer to ask. There are none on a private network.
     """
@@ -95,6 +96,7 @@ class ReachabilityMonitor:
         self.addresses: tuple[str, ...] = ()
         self.dht_port = 0
         self.dht_hosts: dict[int, str] = {}
+        self.seen_host = ""
         self.has_observers = True
         self.may_register = True
         self._transport = transport
@@ -227,7 +229,8 @@ class ReachabilityMonitor:
 
     async def _observe(self, observer: str, port: int) -> Observation:
         answer = await self._traversal.dial_back(observer, port, self.dht_port)
-        host = self._announce[0] if self._announce else parse_address(answer.seen)[0]
+        self.seen_host = parse_address(answer.seen)[0]
+        host = self._announce[0] if self._announce else self.seen_host
         if not answer.reachable:
             return Observation(host, printable(answer.detail) or "no reason given")
         return Observation(host, "", answer.dht_reachable)

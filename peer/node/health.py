@@ -158,6 +158,9 @@ class HealthMonitor:
         network = self._members.network
         problem = " ".join(each.detail for each in network.bootstrap_failures if each.found_key)
         self._set_alarm("bootstrap", problem, "no bootstrap address answers with another identity anymore")
+        stale = network.stale_link
+        problem = stale.detail if stale and (stale.concerns_members or self._is_organizer) else ""
+        self._set_alarm("stale-link", problem, "the join link's address works again")
         if not self._has_warned_of_clock and (warning := clock_warning(runtime.time(), network.now())):
             logger.warning(warning)
             self._has_warned_of_clock = True

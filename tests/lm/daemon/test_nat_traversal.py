@@ -208,3 +208,22 @@ def test_friends_behind_routers_train_through_a_vpn_and_others_are_told_why_they
         )
         friends.until(lambda: "has joined" in friends.log("ann") and "no answer from" in friends.log("cat"))
         assert "10.8.0.1:" in friends.log("cat") and "192.168.1.2:" in friends.log("cat")
+
+
+def test_a_node_whose_address_has_changed_says_that_its_links_are_stale(
+    internet: NatTopology, start_swarm: StartSwarm
+) -> None:
+    old, new, server = internet.host(), internet.host(), internet.host()
+    swarm = start_swarm(bootstrap=internet.host(), old=old, new=new, server=server, moved=server)
+    home = swarm.folder / "node"
+    swarm.start("old", "bootstrap", "--home", home)
+    swarm.until(lambda: (home / "shared-address").exists())
+    swarm.stop("old")
+    swarm.start("new", "bootstrap", "--home", home)
+    swarm.until(lambda: f"moved from {old.address}:7700 to {new.address}:7700" in swarm.log("new"))
+
+    announcing = ("bootstrap", "--bootstrap", swarm.bootstrap, "--announce")
+    swarm.start("server", *announcing, server.address, "--home", swarm.folder / "server")
+    swarm.start("moved", *announcing, old.address, "--port", "7800", "--home", swarm.folder / "moved")
+    swarm.until(lambda: f"see this node at {server.address}" in swarm.log("moved"))
+    assert "Warning" not in swarm.log("old") + swarm.log("server")
