@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from peer.lm.daemon.config import MODEL, Config
-from peer.net.addresses import BOOTSTRAP_PORT, is_loopback, parse_multiaddr
+from peer.net.addresses import BOOTSTRAP_PORT, ip_version, is_loopback, parse_multiaddr
 from peer.net.identity import Identity
 from peer.net.join_link import JoinLink
 from peer.net.link_scope import Scope, scope_of
@@ -20,6 +20,7 @@ from peer.system.signals import run_until_signal
 from peer.system.tasks import start_service
 
 from .help import ADDRESSES, Command, examples, link_argument, option, settings
+from .saved_options import forget_option, load_node_config, save_node_config
 
 BOOTSTRAP_HOME = HOME / "bootstrap"
 MAX_UPLOAD = "200Mbit"
@@ -30,21 +31,23 @@ MAX_UPLOAD = "200Mbit"
 @settings(*ADDRESSES)
 @option("--max-upload", metavar="RATE", help=f"Limit on the relayed traffic in bit/s.  [default: {MAX_UPLOAD}]")
 @option("--home", metavar="FOLDER", help=f"Directory that stores the node's key.  [default: {BOOTSTRAP_HOME}]")
+@forget_option((*ADDRESSES, "max_upload", "link"), "announce or link, or all but bootstrap and link")
 def command(**flags: Any) -> None:
     """Run a bootstrap node for peer discovery and relaying until interrupted.
 
     The node does not train, so it needs no GPU and little memory, but it must accept inbound connections. It writes its
     address to HOME/address and prints it for use with --bootstrap. It listens on two consecutive TCP ports, by
     default 7700 and 7701. One node can serve any number of runs. With a run's LINK, it relays only for that run,
-    so that strangers cannot occupy it.
+    so that strangers cannot occupy it. The link and the options are saved for the next start, and `peer service`
+    keeps the node running.
     """
-    config = Config.load(flags, {"home": BOOTSTRAP_HOME, "port": BOOTSTRAP_PORT, "max_upload": MAX_UPLOAD})
+    config = load_node_config(flags, {"home": BOOTSTRAP_HOME, "port": BOOTSTRAP_PORT, "max_upload": MAX_UPLOAD})
     raise_file_limit()
     with suppress(KeyboardInterrupt):
-        run_until_signal(_serve(config))
+        run_until_signal(_serve(config, flags))
 
 
-async def _serve(config: Config) -> None:
+async def _serve(config: Config, flags: dict[str, Any]) -> None:
     from peer.net.base import cancel_tasks, describe_overload
     from peer.net.client import refuse_stream
     from peer.net.limits import RateLimits
@@ -65,16 +68,19 @@ async def _serve(config: Config) -> None:
             else:
                 await network.start(refuse_stream)
             best, *others = sorted(network.bootstraps, key=_is_loopback)
+            save_node_config(config, flags)
             home.write_address(best)
             click.echo(_describe_node(best, others, network.is_isolated, config.link))
             for failure in network.bootstrap_failures:
                 if failure.found_key:
                     click.echo(f"The {failure.detail}")
-            reported = ""
+            reported: list[str] = []
             while True:
-                if (problem := describe_overload(network)) != reported:
-                    click.echo(f"Warning: {problem}." if problem else "No relay is overloaded anymore.")
-                    reported = problem
+                stale = network.stale_link
+                problems = list(filter(None, [describe_overload(network), stale and stale.detail]))
+                if problems != reported:
+                    click.echo("\n".join(f"Warning: {each}." for each in problems) or "No warning applies anymore.")
+                    reported = problems
                 home.renew_lock()
                 await asyncio.sleep(RENEW_S)
         finally:
@@ -99,6 +105,8 @@ def _describe_node(best: str, others: list[str], isolated: bool, link: JoinLink 
         lines += ["These addresses are reachable only from this machine. Set a public address with --announce HOST."]
     elif scope_of(best) is Scope.LOCAL_NETWORK:
         lines += ["This is a private address. If the machine also has a public one, set it with --announce HOST."]
+    elif ip_version(parse_multiaddr(best).host):
+        lines += ["If this address changes, all links stop working. To avoid that, --announce a host name."]
     if isolated and link is None:
         lines += ["No other bootstrap node is reachable; retrying."]
     return "\n".join(lines)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import shlex
 import sys
 from contextlib import suppress
 from typing import Any, TextIO
@@ -14,20 +13,20 @@ import click
 
 from peer.errors import ConfigError
 from peer.events import EventRecord
-from peer.lm.daemon.config import MODEL, REMEMBERED, Config, options_to_remember, reused_options
+from peer.lm.daemon.config import MODEL, REMEMBERED, Config, options_to_remember
 from peer.monitoring.wording import STATE_SOURCES
 from peer.system.cpu import use_one_arena
-from peer.system.home import HOME, Home
+from peer.system.home import Home
 from peer.system.progress import activity, heartbeat, loading_torch
 from peer.system.signals import exit_process
 from peer.system.units import counted, describe_epoch, quantity, size
 
+from . import saved_options
 from .help import (
     BriefCommand,
     examples,
     link_argument,
     model_option,
-    option,
     settings,
 )
 from .main import print_messages
@@ -38,27 +37,13 @@ logger = logging.getLogger("peer")
 
 
 def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
-    """Load the daemon's settings, without the saved options that --forget names.
-
-    Returns:
-        The settings, and a message that lists the options reused from previous invocations. The message is empty if no
-        options are reused.
-    """
-    home = Home(flags["home"] or HOME)
-    names = tuple(name.replace("-", "_") for name in flags["forget"])
-    flags = flags | {"forget": REMEMBERED if "all" in names else names}
-    words = []
-    for key, value in reused_options(home, flags).items():
-        name = key.replace("_", "-")
-        for each in value if isinstance(value, list) else [value]:
-            words += [f"--{'' if each else 'no-'}{name}"] if isinstance(each, bool) else [f"--{name}", str(each)]
-    message = f"reusing saved options: {shlex.join(words)} (edit config.toml, or use --forget NAME to clear one)"
-    config = Config.load(flags)
-    if os.path.exists(home.link_attempt) and config.model == MODEL and not (flags["model"] or config.run):
+    """Return the result of `saved_options.load_config`, unless a failed link would be replaced by the default model."""
+    config, reused = saved_options.load_config(flags)
+    if os.path.exists(Home(config.home).link_attempt) and config.model == MODEL and not (flags["model"] or config.run):
         raise ConfigError(
             "the last attempt to join with a link has failed; pass the link again, or start a run with --model"
         )
-    return config, message if words else ""
+    return config, reused
 
 
 @click.command(
@@ -78,14 +63,7 @@ def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
 @link_argument
 @model_option(MODEL, group="Run")
 @settings()
-@option(
-    "--forget",
-    group="Options",
-    multiple=True,
-    type=click.Choice([*(name.replace("_", "-") for name in REMEMBERED), "all"]),
-    metavar="NAME|all",
-    help="Clear a previously saved option, such as hours or data. May be repeated.",
-)
+@saved_options.forget_option(REMEMBERED, "hours or data, or all but bootstrap")
 @activity("preparing to train")
 def command(**flags: Any) -> None:
     """Join a swarm and train until the run ends or you press Ctrl-C.

@@ -1,7 +1,8 @@
-"""peer service: run this machine's peer as a systemd user service."""
+"""peer service: run this machine's peer or public node as a systemd user service."""
 
 from __future__ import annotations
 
+import getpass
 import hashlib
 import json
 import os
@@ -14,58 +15,109 @@ from peer.errors import ConfigError
 from peer.system import files
 from peer.system.home import HOME, Home
 
+from .bootstrap import BOOTSTRAP_HOME
 from .help import Command, home_option
 
 UNIT = """\
 [Unit]
-Description=peerloom peer
-StartLimitIntervalSec=1h
-StartLimitBurst=10
+Description=peerloom: peer {command}
+{start_limit}
 
 [Service]
-ExecStart={python} -P -m peer.cli join --home {home}
-# Restart after a crash, but not after a configuration error.
-Restart=on-failure
+ExecStart={python} -P -m peer.cli {command} --home {home}
 RestartSec=30s
-RestartPreventExitStatus=1 2
+{policy}
 # The peer needs its child processes to save and leave the swarm, which can take minutes.
 KillMode=mixed
 TimeoutStopSec=5min
-Nice=15
-CPUWeight=10
-IOSchedulingPriority=7
-OOMScoreAdjust=500
 
 [Install]
 WantedBy=default.target
 """
 
+VOLUNTEER = {
+    "start_limit": "StartLimitIntervalSec=1h\nStartLimitBurst=10",
+    "policy": """\
+# Restart after a crash, but not after a configuration error.
+Restart=on-failure
+RestartPreventExitStatus=1 2
+Nice=15
+CPUWeight=10
+IOSchedulingPriority=7
+OOMScoreAdjust=500""",
+}
 
-@click.command(name="service", cls=Command)
+PUBLIC_NODE = {
+    "start_limit": "StartLimitIntervalSec=0",
+    "policy": """\
+# A swarm depends on this node, and a start can fail merely because the network is not up yet.
+Restart=always
+NoNewPrivileges=yes""",
+}
+
+LINGERING_USERS = Path("/var/lib/systemd/linger")
+
+
+@click.command(name="service", cls=Command, short_help="Keep this machine's peer or public node running with systemd.")
 @home_option
 def command(home: str | None) -> None:
-    """Write a systemd user unit that runs this machine's peer.
+    """Write a systemd user unit that runs this machine's peer or public node.
 
-    Run `peer join` at least once before using this command, because the service resumes the run and reuses the options
-    that are saved in the home directory. The peer runs at low priority and is restarted after a crash. Use systemctl to
-    start, inspect and stop the service.
+    Run `peer join`, `peer auxiliary` or `peer bootstrap` once before using this command. The service repeats that
+    command with the link and the options that are saved in the home directory, and restarts it after a crash. A peer
+    that trains runs at low priority. Use systemctl to start, inspect and stop the service.
     """
-    owner = Home(home or HOME)
-    owner.check_trained()
-    folder = owner.path.resolve()
-    suffix = f"-{hashlib.sha256(bytes(folder)).hexdigest()[:6]}" if owner.option else ""
+    homes = [Home(home)] if home else [Home(HOME), Home(BOOTSTRAP_HOME)]
+    owner = next(filter(_find_command, homes), None)
+    if owner is None:
+        raise ConfigError(
+            f"nothing has run in home '{homes[0].path}' yet; first run peer join, peer auxiliary or peer bootstrap "
+            "once, or select a home with --home"
+        )
+    name = _find_command(owner)
+    unit = _write_unit(owner, name)
+    click.echo(f"Wrote '{unit}'. Stop `peer {name}` if it is running, then start the service:")
+    _explain_unit(unit.name, is_public=name != "join")
+
+
+def _find_command(home: Home) -> str:
+    """Return the command that has used a home, or an empty string."""
+    # Unlike `Path.exists`, `os.path.exists` does not raise an exception if the folder is inaccessible.
+    traces = {"bootstrap": home.address, "auxiliary": home.link, "join": home.manifest}
+    return next((name for name, path in traces.items() if os.path.exists(path)), "")
+
+
+def _write_unit(home: Home, name: str) -> Path:
+    folder = home.path.resolve()
+    suffix = f"-{hashlib.sha256(bytes(folder)).hexdigest()[:6]}" if home.option else ""
+    if home.path == BOOTSTRAP_HOME.expanduser():
+        suffix = "-bootstrap"
     units = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config").expanduser() / "systemd" / "user"
     unit = units / f"peerloom{suffix}.service"
+    kind = VOLUNTEER if name == "join" else PUBLIC_NODE
+    text = UNIT.format(python=_quote(sys.executable), command=name, home=_quote(str(folder)), **kind)
     try:
         units.mkdir(parents=True, exist_ok=True)
-        files.write_atomically(unit, UNIT.format(python=_quote(sys.executable), home=_quote(str(folder))).encode())
+        files.write_atomically(unit, text.encode())
     except OSError as error:
         raise ConfigError(f"cannot write '{unit}': {files.disk_error_advice(error, units)}") from error
-    click.echo(f"Wrote '{unit}'. Stop the peer if it is running, then start the service now and at every login:")
-    click.echo(f"  systemctl --user enable --now {unit.name}")
-    click.echo(f"Follow its output:  journalctl --user -f -u {unit.name}")
-    click.echo("Run after logout:   loginctl enable-linger")
-    click.echo(f"Stop and disable:   systemctl --user disable --now {unit.name}")
+    return unit
+
+
+def _explain_unit(unit: str, is_public: bool) -> None:
+    user = getpass.getuser()
+    linger = "" if (LINGERING_USERS / user).exists() else f"sudo loginctl enable-linger {user}"
+    if linger and is_public:
+        click.echo(f"  {linger}   # without this, the node stops at logout and does not return after a reboot")
+    if "XDG_RUNTIME_DIR" not in os.environ:  # systemctl needs it, and `su` does not set it.
+        click.echo(f"  export XDG_RUNTIME_DIR=/run/user/{os.getuid()}")
+    click.echo(f"  systemctl --user enable --now {unit}")
+    click.echo(f"Follow its output:  journalctl --user -f -u {unit}")
+    if linger and not is_public:
+        click.echo(f"Run without login:  {linger}")
+    click.echo(f"Stop and disable:   systemctl --user disable --now {unit}")
+    if is_public and os.geteuid() == 0:
+        click.echo("Warning: this node would run as root, although it needs no privileges. Prefer an ordinary user.")
 
 
 def _quote(argument: str) -> str:

@@ -90,6 +90,7 @@ class Home:
         self.samples = self.path / "samples.json"
         self.pause_file = self.path / "paused"
         self.address = self.path / "address"
+        self.link = self.path / "link"  # the link of a public node
         self.organizer_key = self.path / "organizer.key"
         self.rollback = self.path / "rollback"
         self.shapes = self.path / "shapes"  # see `peer.statesync.model_shapes`
@@ -281,6 +282,28 @@ class Home:
             return self.address.read_text().strip()
         except (OSError, ValueError):
             return ""
+
+    def write_link(self, link: str) -> None:
+        """Save the link of a public node for its next start, or remove it if `link` is empty.
+
+        Raises:
+            ConfigError: If the file cannot be written.
+        """
+        with self.checked_access():
+            if not link:
+                self.link.unlink(missing_ok=True)
+            elif link != self.read_link():
+                files.write_atomically(self.link, f"{link}\n".encode(), private=True)
+
+    def read_link(self) -> str:
+        """Return the saved link of a public node, or an empty string if there is none.
+
+        Raises:
+            ConfigError: If the file cannot be read.
+        """
+        with self.checked_access(), suppress(FileNotFoundError, NotADirectoryError):
+            return self.link.read_text(errors="replace").strip()
+        return ""
 
     def in_use(self, holder: Holder | None) -> ConfigError:
         """Return the error to raise when another daemon has locked the home folder."""

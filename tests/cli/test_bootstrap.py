@@ -15,8 +15,9 @@ from peer.net.identity import Identity
 from peer.run.access import AccessList
 from peer.run.amendment import Amendment
 from peer.run.amendment_store import AmendmentStore
+from peer.system.home import Home
 from tests.net.discovery import ME, OTHER, record, wait_until
-from tests.support.process_swarm import Processes
+from tests.support.process_swarm import Processes, run_peer
 
 
 @pytest.mark.slow
@@ -41,3 +42,27 @@ async def test_the_node_refuses_new_keys_of_a_void_link_and_tells_them_why(proce
         await wait_until(is_refused)
         received = AmendmentStore(run)
         assert await received.synchronize(network, [behind_nat]) and received.current == signed.current
+
+
+@pytest.mark.slow
+def test_the_node_reuses_its_link_and_options_but_not_those_of_a_failed_start(processes: Processes) -> None:
+    link = peer.Run("closed", rounds=1, round_seconds=5).sign(ME).link()
+    home = Home(processes.folder / "node")
+
+    def start(name: str, *arguments: str) -> str:
+        processes.start(name, "bootstrap", *arguments, "--home", home.path)
+        processes.until(lambda: "/p2p/" in processes.log(name))
+        processes.stop(name)
+        return processes.log(name)
+
+    start(
+        "first", str(link), "--port", "0", "--listen", "127.0.0.1", "--announce", "localhost", "--max-upload", "5Mbit"
+    )
+    run_peer("bootstrap", "--listen", "203.0.113.5", "--forget", "link", "--home", home.path, status=1)
+    output = start("second")
+    assert link.run_id in output and "/dns/localhost/" in output and "--max-upload 5Mbit" in output
+    assert str(link) not in output + home.config.read_text()
+    assert home.link.stat().st_mode & 0o077 == 0
+    start("third", "--forget", "link", "--forget", "max-upload")
+    output = start("fourth")
+    assert link.run_id not in output and "/dns/localhost/" in output and "5Mbit" not in output

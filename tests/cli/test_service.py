@@ -29,3 +29,25 @@ def test_every_used_home_gets_a_unit_that_systemd_accepts(tmp_path: Path, monkey
     if shutil.which("systemd-analyze"):
         done = subprocess.run(["systemd-analyze", "verify", "--user", default, other], capture_output=True, timeout=60)
         assert (done.returncode, done.stderr) == (0, b"")
+
+
+@pytest.mark.parametrize(
+    ("folder", "files", "name"),
+    [(".peerloom/bootstrap", ["address", "link"], "bootstrap"), (".peerloom", ["link", "run.toml"], "auxiliary")],
+)
+def test_a_public_node_gets_its_own_command_and_is_always_restarted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str, files: list[str], name: str
+) -> None:
+    for variable in ("HOME", "XDG_CONFIG_HOME", "XDG_RUNTIME_DIR"):
+        monkeypatch.setenv(variable, str(tmp_path))
+    monkeypatch.setenv("LOGNAME", "does-not-linger")
+    Home(tmp_path / folder).create()
+    for file in files:
+        (tmp_path / folder / file).touch()
+    output = CliRunner().invoke(command).output
+    assert output.index("enable-linger does-not-linger") < output.index("enable --now")
+    (unit,) = tmp_path.glob("systemd/user/*")
+    assert f'{name} --home "{tmp_path / folder}"\n' in unit.read_text() and "\nRestart=always\n" in unit.read_text()
+    if shutil.which("systemd-analyze"):
+        done = subprocess.run(["systemd-analyze", "verify", "--user", unit], capture_output=True)
+        assert (done.returncode, done.stderr) == (0, b"")

@@ -34,8 +34,10 @@ JOBS_PER_CORE = 2
 """Number of deltas per core that may be waiting for the CPU. With only one, the cores would idle between offers."""
 
 
-def main(link: JoinLink, config: Config, on_event: Callable[[EventRecord], None]) -> Stop | None:
-    """Run an auxiliary peer until it is interrupted.
+def main(
+    link: JoinLink, config: Config, on_event: Callable[[EventRecord], None], on_listening: Callable[[], None]
+) -> Stop | None:
+    """Run an auxiliary peer until it is interrupted. `on_listening` is called once it has its home and its ports.
 
     Returns:
         The event that describes why the peer stopped, or None if it had not yet received the run's definition.
@@ -45,14 +47,17 @@ def main(link: JoinLink, config: Config, on_event: Callable[[EventRecord], None]
     """
     raise_file_limit()
     torch.set_num_threads(1)  # Each exchange has its own thread.
-    return asyncio.run(_run(link, replace(config, serve=True), on_event))
+    return asyncio.run(_run(link, replace(config, serve=True), on_event, on_listening))
 
 
-async def _run(link: JoinLink, config: Config, on_event: Callable[[EventRecord], None]) -> Stop | None:
+async def _run(
+    link: JoinLink, config: Config, on_event: Callable[[EventRecord], None], on_listening: Callable[[], None]
+) -> Stop | None:
     home = Home(config.home)
     stopped = asyncio.Event()
     with on_shutdown_signal(stopped.set):
         async with listen(link, config, home) as network:
+            on_listening()
             with home.renewing_lock():
                 run = await run_until(stopped, _find_run(network, link, home))
             if run is None:

@@ -43,7 +43,7 @@ class AuxiliarySwarm(Processes):
         return run_peer("run", *arguments, "--run", self.folder / run_file, "--home", self.folder / "ann").stdout
 
     def start_server(self, *arguments: str) -> None:
-        self.start("server", "auxiliary", self.appointment, "--home", self.folder / "server", *arguments)
+        self.start("server", "auxiliary", "--home", self.folder / "server", *arguments)
 
     def join(self, name: str) -> None:
         run = [self.links[name]] if name in self.links else ["--run", str(self.folder / "run.toml")]
@@ -63,7 +63,7 @@ class AuxiliarySwarm(Processes):
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AuxiliarySwarm]:
     with closing(AuxiliarySwarm(tmp_path_factory.mktemp("swarm"))) as swarm:
-        swarm.start_server()
+        swarm.start_server(swarm.appointment, "--quota", "1TB")
         swarm.until(lambda: "TCP ports" in swarm.log("server"))
         swarm.join("ann")
         swarm.join("ben")
@@ -90,12 +90,13 @@ def test_a_link_works_only_for_its_own_command(swarm: AuxiliarySwarm) -> None:
     assert "peer auxiliary" in refused.stderr
 
 
-def test_the_swarm_goes_on_without_it_and_takes_it_back(swarm: AuxiliarySwarm) -> None:
+def test_the_swarm_goes_on_without_it_and_takes_it_back_with_its_saved_link_and_limits(swarm: AuxiliarySwarm) -> None:
     swarm.kill("server")
     swarm.wait_for_exchanges("ann", with_server=False)
     swarm.start_server("--web")
     swarm.wait_for_exchanges("ann", with_server=True)
     swarm.wait_for_exchanges("ben", with_server=True)
+    assert [each["quota"] for each in swarm.events("server", "start")] == [10**12] * 2
 
 
 def test_the_dashboard_shows_the_swarm(swarm: AuxiliarySwarm) -> None:
