@@ -76,8 +76,8 @@ async def _serve(config: Config, flags: dict[str, Any]) -> None:
                     click.echo(f"The {failure.detail}")
             reported: list[str] = []
             while True:
-                stale = network.stale_link
-                problems = list(filter(None, [describe_overload(network), stale and stale.detail]))
+                problems = [overload] if (overload := describe_overload(network)) else []
+                problems += [stale.detail] if (stale := network.stale_link) else []
                 if problems != reported:
                     click.echo("\n".join(f"Warning: {each}." for each in problems) or "No warning applies anymore.")
                     reported = problems

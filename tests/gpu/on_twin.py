@@ -174,7 +174,7 @@ def test_unsupported_gpu_is_skipped_and_the_right_build_is_suggested() -> None:
     CARD.capability, CARD.before_op = (6, 1), launch
     assert choose_device("auto").type == "cpu"
     for name, level in (("auto", "warning"), ("twin", "error")):
-        finding = check_device(name, ["GTX 1080"])
+        finding = check_device(name)
         assert finding.level == level and "whl/cu126" in finding.detail
 
 

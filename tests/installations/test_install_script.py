@@ -88,7 +88,7 @@ def test_a_bootstrap_node_is_installed_from_pypi_in_under_300_mb_and_serves_a_sw
     assert int(subprocess.check_output(["du", "-sk", home / ".local"]).split()[0]) * 1024 < 300e6
 
     def peer(*arguments: str) -> subprocess.CompletedProcess[str]:
-        command = [home / ".local/bin/peer", *arguments]
+        command = [str(home / ".local/bin/peer"), *arguments]
         return subprocess.run(command, cwd=home, env={"HOME": str(home)}, capture_output=True, text=True)
 
     assert "bootstrap" in peer("--help").stdout
