@@ -9,14 +9,12 @@ from dataclasses import dataclass
 import torch
 
 from peer.errors import ConfigError, OutOfMemory
+from peer.replica.precision import matmul_dtype
 from peer.replica.state import is_out_of_memory
 from peer.system.installation import Installation
 from peer.system.torch_builds import advise_on_unused_gpus, find_gpus
 
 DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
-
-_BF16_CAPABILITY, _TENSOR_CORE_CAPABILITY = (8, 0), (7, 0)
-"""Minimum CUDA compute capabilities for bfloat16 support and for float16 tensor cores, respectively."""
 
 
 @dataclass(frozen=True)
@@ -95,19 +93,19 @@ def choose_backend(name: str, dtype: str = "auto", compiled: bool | None = None)
 
     Args:
         name: Device name.
-        dtype: A key of `DTYPES`, or "auto" to select the dtype with `default_dtype`.
-        compiled: Whether to use torch.compile. If None, compilation is enabled on GPUs with tensor cores, provided that
-            a C compiler is available for Triton.
+        dtype: A key of `DTYPES`, or "auto" to select the dtype with `matmul_dtype`.
+        compiled: Whether to use torch.compile. If None, compilation is enabled on GPUs that compute in 16 bits, provided
+            that a C compiler is available for Triton.
 
     Raises:
         ConfigError: If the device is unusable.
     """
     device = choose_device(name)
-    capability = torch.cuda.get_device_capability(device) if device.type == "cuda" else None
+    native = matmul_dtype(device)
     if compiled is None:
         has_compiler = any(map(shutil.which, (os.environ.get("CC", "gcc"), "clang")))
-        compiled = has_compiler and capability is not None and capability >= _TENSOR_CORE_CAPABILITY
-    return Backend(device, default_dtype(capability) if dtype == "auto" else DTYPES[dtype], compiled)
+        compiled = has_compiler and native is not torch.float32
+    return Backend(device, native if dtype == "auto" else DTYPES[dtype], compiled)
 
 
 def expected_backend(name: str, dtype: str = "auto") -> Backend:
@@ -115,15 +113,3 @@ def expected_backend(name: str, dtype: str = "auto") -> Backend:
     is_gpu = name.startswith(("auto", "cuda")) and torch.cuda.is_available()
     default = torch.bfloat16 if is_gpu else torch.float32
     return Backend(torch.device("cuda" if is_gpu else "cpu"), DTYPES.get(dtype, default))
-
-
-def default_dtype(capability: tuple[int, int] | None) -> torch.dtype:
-    """Return the fastest dtype that is safe to use with the given CUDA compute capability.
-
-    `capability` is None for non-CUDA devices, which use float32.
-
-    PyTorch's bfloat16 emulation is slow, so GPUs with tensor cores but no native bfloat16 support use float16.
-    """
-    if capability is None or capability < _TENSOR_CORE_CAPABILITY:
-        return torch.float32
-    return torch.bfloat16 if capability >= _BF16_CAPABILITY else torch.float16

@@ -63,11 +63,3 @@ def orthogonalize(matrices: Tensor, dtype: torch.dtype) -> Tensor:
         gram = wide @ wide.mT
         wide = torch.baddbmm(wide, torch.baddbmm(gram, gram, gram, beta=b, alpha=c), wide, beta=a)
     return wide.mT if is_tall else wide
-
-
-def matmul_dtype(device: torch.device) -> torch.dtype:
-    """Return a dtype that the device's tensor cores support, or float32 if it has none."""
-    major = torch.cuda.get_device_capability(device)[0] if device.type == "cuda" else 0
-    if major >= 8:
-        return torch.bfloat16
-    return torch.float16 if major == 7 else torch.float32

@@ -26,7 +26,8 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from peer.replica.orthogonalization import as_wide, batch_by_shape, is_hidden_matrix, matmul_dtype, orthogonalize
+from peer.replica.orthogonalization import as_wide, batch_by_shape, is_hidden_matrix, orthogonalize
+from peer.replica.precision import matmul_dtype
 from peer.replica.scratch import Scratch
 from peer.replica.state import State, SuppressOutOfMemory, is_statistic, l2_norm
 

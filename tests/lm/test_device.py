@@ -7,7 +7,8 @@ import torch
 
 from peer.errors import ConfigError
 from peer.lm.daemon.config import Config
-from peer.lm.device import DTYPES, choose_backend, choose_device, default_dtype
+from peer.lm.device import DTYPES, choose_backend, choose_device
+from peer.replica.precision import amd_dtype, matmul_dtype, nvidia_dtype
 
 
 def test_missing_device_error_suggests_an_available_one() -> None:
@@ -30,8 +31,14 @@ def test_devices_that_cannot_train_together_are_refused(device: str) -> None:
 def test_default_dtype_is_the_fastest_for_the_gpu() -> None:
     """Compute capabilities from NVIDIA's table: Pascal 6, Volta and Turing 7, Ampere 8, Hopper 9."""
     chips = {(6, 1): "fp32", (7, 0): "fp16", (7, 5): "fp16", (8, 0): "bf16", (8, 6): "bf16", (9, 0): "bf16"}
-    assert {chip: default_dtype(chip) for chip in chips} == {chip: DTYPES[name] for chip, name in chips.items()}
-    assert default_dtype(None) == torch.float32
+    assert {chip: nvidia_dtype(chip) for chip in chips} == {chip: DTYPES[name] for chip, name in chips.items()}
+    assert matmul_dtype(torch.device("cpu")) == torch.float32
+
+
+def test_amd_gpus_use_bfloat16_only_if_they_have_it() -> None:
+    """Radeon VII, RX 5700 and RX 6800 have no bfloat16 instructions. MI100, MI200, MI300, RX 7900 and RX 9070 do."""
+    assert set(map(amd_dtype, ["gfx906:sramecc+:xnack-", "gfx1010", "gfx1030"])) == {torch.float16}
+    assert set(map(amd_dtype, ["gfx908", "gfx90a:sramecc+:xnack-", "gfx942", "gfx1100", "gfx1201"])) == {torch.bfloat16}
 
 
 @pytest.mark.parametrize("dtype", list(DTYPES))

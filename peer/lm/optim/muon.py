@@ -9,7 +9,8 @@ import torch
 
 from peer.lm.optim.adamw import MatrixOptimizer
 from peer.lm.optim.config import InnerConfig
-from peer.replica.orthogonalization import as_wide, batch_by_shape, matmul_dtype, orthogonalize
+from peer.replica.orthogonalization import as_wide, batch_by_shape, orthogonalize
+from peer.replica.precision import matmul_dtype
 from peer.replica.state import Tensors
 
 MOMENTUM = 0.95
