@@ -41,7 +41,7 @@ def momentum_of(optimizer: torch.optim.Optimizer) -> float:
 @torch.no_grad()
 def outer_step(
     state: State, gain: float, rate: float, scratch: Scratch | None = None, orthogonalized: bool = False
-) -> None:
+) -> int:
     """Update the weights and the anchor in place.
 
     An out-of-memory error cannot interrupt the step: it needs no memory other than `scratch`, except to orthogonalize,
@@ -54,21 +54,32 @@ def outer_step(
         rate: The ratio Δt / T, in the range (0, 1].
         scratch: Buffers for temporary values. By default, they are allocated before anything is modified.
         orthogonalized: See `OuterConfig.orthogonalize`.
+
+    Returns:
+        The number of matrices that were not orthogonalized for lack of memory.
     """
     scratch = scratch or Scratch(state.weights)
     momentum = (1 - 1 / gain) * rate
     remaining = dict(state.weights)
     hidden = {name: each for name, each in remaining.items() if is_hidden_matrix(name, each.shape) and each.numel()}
+    skipped = 0
     for names in batch_by_shape(hidden if orthogonalized and momentum else {}):
+        weights = [state.weights[name] for name in names]
+        anchors: Sequence[Tensor] = ()
         directions: Sequence[Tensor] = ()
         with SuppressOutOfMemory():
-            directions = _orthogonalize_updates(state, names).unbind()
-        for name, direction in zip(names, directions, strict=False):
+            anchors = [state.anchor[name].to(weights[0].device, non_blocking=True) for name in names]
+            directions = _orthogonalize_updates(weights, anchors).unbind()
+        skipped += len(names) - len(directions)
+        for name, anchor, direction in zip(names, anchors, directions, strict=False):
             weight = remaining.pop(name)
-            _step_tensor(weight, state.anchor[name], rate, 0.0, scratch)
+            _step_tensor(weight, anchor, rate, 0.0, scratch)
             as_wide(weight).add_(direction, alpha=momentum)
+            if anchor is not state.anchor[name]:
+                state.anchor[name].copy_(anchor)
     for name, weight in remaining.items():
         _step_tensor(weight, state.anchor[name], rate, 0.0 if is_statistic(name) else momentum, scratch)
+    return skipped
 
 
 def _step_tensor(weights: Tensor, anchors: Tensor, rate: float, momentum: float, scratch: Scratch) -> None:
@@ -84,11 +95,10 @@ def _step_tensor(weights: Tensor, anchors: Tensor, rate: float, momentum: float,
             stored.copy_(anchor)  # This copy must be blocking, because the CPU may read the anchor immediately.
 
 
-def _orthogonalize_updates(state: State, names: Sequence[str]) -> Tensor:
-    """Return the polar factors of some local updates at the same norms, with shape (names, short side, long side)."""
-    device = state.weights[names[0]].device
-    updates = torch.stack([as_wide(state.weights[name] - state.anchor[name].to(device)) for name in names])
-    directions = orthogonalize(updates.nan_to_num_(0.0, 0.0, 0.0), matmul_dtype(device)).float()
+def _orthogonalize_updates(weights: Sequence[Tensor], anchors: Sequence[Tensor]) -> Tensor:
+    """Return the polar factors of some local updates at the same norms, with shape (count, short side, long side)."""
+    updates = torch.stack([as_wide(weight - anchor) for weight, anchor in zip(weights, anchors, strict=True)])
+    directions = orthogonalize(updates.nan_to_num_(0.0, 0.0, 0.0), matmul_dtype(updates.device)).float()
     norms, lengths = (torch.linalg.vector_norm(each, dim=(1, 2), keepdim=True) for each in (updates, directions))
     return directions.mul_(norms / lengths).nan_to_num_(0.0, 0.0, 0.0)
 

@@ -31,7 +31,7 @@ from peer.lm.training.placement import Placement
 from peer.lm.training.trainer import Trainer
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.outer_step import outer_step
-from peer.replica.state import State, Tensors, all_finite, shapes_of
+from peer.replica.state import State, Tensors, all_finite, shapes_of, size_of
 from peer.replica.weights_view import WeightsView
 from peer.run.definition import ExchangeConfig
 from peer.system.home import Home
@@ -164,6 +164,17 @@ def test_an_outer_step_does_not_block_the_host() -> None:
     COUNTS.clear()
     outer_step(peer.state, gain=2.0, rate=0.5)
     assert COUNTS["op"] and not COUNTS["sync"]
+
+
+def test_an_orthogonalized_outer_step_moves_an_offloaded_anchor_once_in_each_direction() -> None:
+    offloaded, resident = (trainer("muon", offloaded=each).train(2).state for each in (True, False))
+    outer_step(resident, gain=2.0, rate=0.5, orthogonalized=True)
+    COUNTS.clear()
+    outer_step(offloaded, gain=2.0, rate=0.5, orthogonalized=True)
+    assert COUNTS["up"].total() == COUNTS["down"].total() == size_of(offloaded.anchor)
+    assert COUNTS["sync"].total() == len(offloaded.anchor)
+    assert_equal(flat(offloaded.anchor), flat(resident.anchor))
+    assert_equal(flat(offloaded.weights), flat(resident.weights))
 
 
 def test_unsupported_gpu_is_skipped_and_the_right_build_is_suggested() -> None:

@@ -38,6 +38,7 @@ from peer.statesync.replacer import StateReplacer
 from peer.system.event_log import EventLog
 from peer.system.home import Home
 from tests.support.memory_swarm import MemorySwarm, real_time_run, saved_state
+from tests.support.messages import collect_messages
 from tests.support.second_device import twin
 from tests.support.second_device.twin import CARD
 from tests.support.tensors import Pair, normal
@@ -236,6 +237,17 @@ def test_an_outer_step_that_cannot_orthogonalize_is_a_plain_one(offloaded: bool)
         with failing(first.__le__) as failed:
             step()
         assert failed and fingerprint(peer.state) == fingerprint(plain.state)
+
+
+def test_a_peer_warns_once_that_it_cannot_orthogonalize() -> None:
+    peer = Peer()
+    peer.replica.run = replace(RUN, outer=replace(RUN.outer, orthogonalize=True))
+    messages = collect_messages()
+    for is_full, warnings in ((False, 0), (True, 1), (True, 1)):
+        peer.step()
+        with failing(lambda number: is_full):  # noqa: B023
+            peer.replica.end_round()
+        assert len(messages) == warnings
 
 
 def test_the_measurement_of_a_delta_does_not_interrupt_a_step() -> None:
