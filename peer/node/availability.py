@@ -46,6 +46,8 @@ class Availability:
 
     def watch_gpu(self, device: str) -> None:
         """Begin to yield the given device to other programs, if the user has asked for that."""
+        if device.startswith("cuda"):
+            gpu_usage.join_group()
         if self._config.yield_gpu and (gpu := gpu_usage.open_gpu(device)):
             self.gpu = GpuYieldPolicy(gpu)
 

@@ -1,14 +1,21 @@
 """Use NVIDIA's NVML library to detect other programs that are running on the peer's GPU.
 
 A program is considered active if it uses the GPU's streaming multiprocessors. An idle desktop and programs that only
-hold GPU memory are not considered active. If NVML does not report per-process utilization, any program with a compute
-context is considered active. Detection is unavailable without NVML, on non-NVIDIA devices, and in containers that hide
-other processes.
+hold GPU memory are not considered active. If NVML does not report per-process utilization, any program that computes and
+does not draw is considered active. Detection is unavailable without NVML, on non-NVIDIA devices, and in containers that
+hide other processes. WSL2 does not see the programs of Windows.
+
+peerloom's own processes recognize each other by `join_group`, however they were started.
 """
 
 from __future__ import annotations
 
 import os
+import re
+import socket
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -19,17 +26,40 @@ BUSY_PERCENT = 10.0
 
 WINDOW_S = 3.0
 
+PEERS = "gpu"
+"""The group of all peers and `peer` commands that use a GPU."""
+
+
+@cache
+def join_group(group: str = PEERS) -> None:
+    """Make this process a member of a group on this machine until it exits. This has an effect only on Linux.
+
+    The membership is the name of an abstract Unix socket, which accepts no connection. Unlike a file, it is visible to
+    all users and cannot outlive the process.
+    """
+    with suppress(OSError), socket.socket(socket.AF_UNIX) as marker:
+        marker.bind(f"\0peerloom/{group}/{os.getpid()}")
+        marker.detach()
+
+
+def group_members(group: str = PEERS) -> set[int]:
+    """Return the ids of the processes that have called `join_group`."""
+    try:
+        sockets = Path("/proc/net/unix").read_text(errors="replace")
+    except OSError:
+        return set()
+    return set(map(int, re.findall(rf"@peerloom/{re.escape(group)}/([0-9]+)$", sockets, re.MULTILINE)))
+
 
 def is_foreign(pid: int) -> bool:
     """Return whether a process belongs to an unrelated program.
 
-    The current process and its descendants are excluded. Other peers are also excluded so that peers sharing a GPU do
-    not pause for each other.
+    The current process and its descendants are excluded. The members of `PEERS` are also excluded so that peers sharing
+    a GPU do not pause for each other.
     """
     try:
         process = psutil.Process(pid)
-        is_peer = any(os.path.basename(word) in ("peer", "peer.cli") for word in process.cmdline()[:4])
-        return not is_peer and psutil.Process() not in (process, *process.parents())
+        return psutil.Process() not in (process, *process.parents()) and pid not in group_members()
     except psutil.Error:  # The process has exited or is running outside this container.
         return False
 
@@ -57,11 +87,21 @@ class GpuUsage:
         except self._nvml.NVMLError:  # NVML raises an error if there are no samples, which means that the GPU is idle.
             return None
 
+    def free_bytes(self) -> int | None:
+        """Return the memory that no process uses, or None if NVML does not know it, as with integrated GPUs."""
+        try:
+            return int(self._nvml.nvmlDeviceGetMemoryInfo(self._handle).free)
+        except self._nvml.NVMLError:
+            return None
+
     def _busy(self, since_us: int) -> list[int]:
         try:
             samples = self._nvml.nvmlDeviceGetProcessUtilization(self._handle, since_us)
         except (self._nvml.NVMLError_NotSupported, self._nvml.NVMLError_NoPermission):
-            return [process.pid for process in self._nvml.nvmlDeviceGetComputeRunningProcesses(self._handle)]
+            # A display server or a browser may hold a compute context for as long as it runs.
+            drawing = {process.pid for process in self._nvml.nvmlDeviceGetGraphicsRunningProcesses(self._handle)}
+            computing = {process.pid for process in self._nvml.nvmlDeviceGetComputeRunningProcesses(self._handle)}
+            return sorted(computing - drawing)
         percents: dict[int, list[int]] = {}
         for sample in samples:
             # Drivers can return outdated or invalid samples, which must be skipped.

@@ -14,6 +14,7 @@ import pytest
 
 from peer.system import gpu_usage
 from peer.system.gpu_usage import WINDOW_S, GpuUsage
+from tests.support.second_device.nvml import StandInNvml
 
 NOW_S = 1_800_000_000.0
 UUID = "8e9c7f2a-0000-1111-2222-333344445555"
@@ -36,6 +37,7 @@ class FakeNvml:
     samples: list[Sample] = field(default_factory=list)
     error: int | None = None
     compute: list[Sample] = field(default_factory=list)
+    graphics: list[Sample] = field(default_factory=list)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(pynvml, name)
@@ -58,6 +60,9 @@ class FakeNvml:
     def nvmlDeviceGetComputeRunningProcesses(self, handle: Any) -> list[Sample]:
         assert handle == HANDLE
         return self.compute
+
+    def nvmlDeviceGetGraphicsRunningProcesses(self, handle: Any) -> list[Sample]:
+        return self.graphics
 
 
 FLASH = [Sample(DESKTOP, 100), *[Sample(DESKTOP, 0)] * 11]
@@ -82,17 +87,23 @@ def test_a_busy_other_process_is_found(samples: list[Sample], other: int | None)
     assert GpuUsage(nvml, UUID).other_process(NOW_S) == other
 
 
-@pytest.mark.parametrize(("name", "is_foreign"), [("peer", False), ("game", True)])
-def test_children_and_other_peers_are_not_foreign(name: str, is_foreign: bool) -> None:
-    with subprocess.Popen([name], executable="cat", stdin=subprocess.PIPE) as process:
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has abstract sockets")
+@pytest.mark.parametrize(("code", "is_foreign"), [("join_group()", False), ("join_group('other')", True), ("0", True)])
+def test_children_and_other_peers_are_not_foreign(code: str, is_foreign: bool) -> None:
+    program = f"from peer.system.gpu_usage import *; {code}; print(flush=True); input()"
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None and process.stdout.readline()
         assert not gpu_usage.is_foreign(process.pid)
         sibling = f"from peer.system.gpu_usage import is_foreign; print(is_foreign({process.pid}))"
         assert subprocess.check_output([sys.executable, "-c", sibling], text=True) == f"{is_foreign}\n"
-        assert gpu_usage.process_name(process.pid) == f"cat (process {process.pid})"
+        assert gpu_usage.process_name(process.pid).endswith(f" (process {process.pid})")
+        process.kill()
+    assert process.pid not in gpu_usage.group_members()
 
 
-def test_without_utilization_any_other_compute_process_counts() -> None:
-    nvml = FakeNvml(error=pynvml.NVML_ERROR_NOT_SUPPORTED, compute=[Sample(OURS, 0)])
+def test_without_utilization_any_other_process_that_only_computes_counts() -> None:
+    desktop = Sample(DESKTOP, 0)
+    nvml = FakeNvml(error=pynvml.NVML_ERROR_NOT_SUPPORTED, compute=[Sample(OURS, 0), desktop], graphics=[desktop])
     usage = GpuUsage(nvml, f"GPU-{UUID}")
     assert usage.other_process(NOW_S) is None
     nvml.compute.append(Sample(GAME, 0))
@@ -103,8 +114,9 @@ def test_other_devices_are_not_watched() -> None:
     assert gpu_usage.open_gpu("cpu") is None
 
 
-def test_the_real_library_has_the_functions_of_the_fake() -> None:
-    for name, used in inspect.getmembers(FakeNvml, lambda each: getattr(each, "__name__", "").startswith("nvml")):
+@pytest.mark.parametrize("fake", [FakeNvml, StandInNvml])
+def test_the_real_library_has_the_functions_of_the_fake(fake: type) -> None:
+    for name, used in inspect.getmembers(fake, lambda each: getattr(each, "__name__", "").startswith("nvml")):
         if name.startswith("nvml"):
             arguments = [each for each in inspect.signature(used).parameters if each != "self"]
             inspect.signature(getattr(pynvml, name)).bind(*arguments)
