@@ -23,12 +23,11 @@ import sys
 import threading
 from collections import Counter, defaultdict
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import cache, partial, partialmethod
 from types import SimpleNamespace
 
 import torch
-from torch.utils import _foreach_utils, backend_registration
-from torch.utils._pytree import tree_leaves, tree_map
+from torch.utils import _device, _foreach_utils, backend_registration
 
 from tests.support.second_device import machines
 
@@ -249,7 +248,24 @@ def _account(numbers, index):
     storage = numbers.untyped_storage()
     size_bytes = _round_up(storage.nbytes(), BLOCK_BYTES)
     if getattr(vars(storage).get("block"), "size_bytes", 0) != size_bytes:
-        storage.block = _Block(ALLOCATORS[index], size_bytes)
+        try:
+            storage.block = _Block(ALLOCATORS[index], size_bytes)
+        except torch.OutOfMemoryError as error:
+            if getattr(_thread, "backward_errors", None) is None:
+                raise
+            _thread.backward_errors.append(str(error))
+
+
+def _backward(tensor, backward, *args, **kwargs):
+    """Run out of memory only after a backward pass, during which an exception of a Python device aborts torch."""
+    errors = _thread.backward_errors = []
+    try:
+        with torch.autograd.set_multithreading_enabled(False):
+            backward(tensor, *args, **kwargs)
+    finally:
+        _thread.backward_errors = None
+    if errors:
+        raise torch.OutOfMemoryError(errors[0])
 
 
 def leave_free(size_bytes: int) -> None:
@@ -308,8 +324,19 @@ class TwinTensor(torch.Tensor):
         return self.numbers.data_ptr()
 
 
+def _map(function, tree, kind=object):
+    """Apply a function to the leaves of one type. This is several times faster than torch's pytree."""
+    if type(tree) in (list, tuple):
+        return type(tree)([_map(function, each, kind) for each in tree])
+    if type(tree) is dict:
+        return {key: _map(function, each, kind) for key, each in tree.items()}
+    return function(tree) if isinstance(tree, kind) else tree
+
+
 def _tensors(tree):
-    return [each for each in tree_leaves(tree) if isinstance(each, torch.Tensor)]
+    found = []
+    _map(found.append, tree, torch.Tensor)
+    return found
 
 
 def _to_host(value):
@@ -353,7 +380,7 @@ def _run(op, *args, **kwargs):
     is_staged = is_transfer and any(isinstance(each, TwinTensor) and not each.is_contiguous() for each in given)
     if is_staged or (returns_new and not (is_view or leaves)):
         CARD.on_allocation(kind.__name__)
-    result = _compute(op, *tree_map(_to_host, args), **tree_map(_to_host, kwargs))
+    result = _compute(op, *_map(_to_host, args), **_map(_to_host, kwargs))
     same = {id(_to_host(each)): each for each in given if id(each) in written}
 
     def back(value):
@@ -365,7 +392,7 @@ def _run(op, *args, **kwargs):
             same[id(value)].data = TwinTensor(value, index)
         return same[id(value)]
 
-    result = tree_map(back, result)
+    result = _map(back, result)
     if not is_view and "empty" not in op.name():
         with _lock:
             made = _tensors(result)
@@ -378,18 +405,35 @@ def _run(op, *args, **kwargs):
 
 
 def _compute(op, *args, **kwargs):
-    """Run an operation on the CPU. Without values, whatever reaches the host is arbitrary."""
+    """Run an operation on the CPU."""
     if not CARD.has_values:
-        if op is aten._local_scalar_dense.default:
-            return 1
-        if op is aten.copy_.default:
-            return args[0]
-        if op is aten._to_copy.default and kwargs.get("device") == torch.device("cpu"):
-            return torch.ones(args[0].shape, dtype=kwargs.get("dtype") or args[0].dtype)
+        return _compute_shapes(op, *args, **kwargs)
     if op in _PRODUCTS and {each.dtype for each in args} in ({torch.float16}, {torch.bfloat16}):
         # Tensor cores accumulate in float32, which is also much faster on a CPU.
         return op(*(each.float() for each in args), **kwargs).to(args[0].dtype)
     return op(*args, **kwargs)
+
+
+_layouts = {}
+
+
+def _compute_shapes(op, *args, **kwargs):
+    """Run an operation on meta tensors, whose slow kernels are cached. Whatever reaches the host is arbitrary."""
+    if op is aten._local_scalar_dense.default:
+        return 1
+    if op is aten._to_copy.default and kwargs.get("device") == torch.device("cpu"):
+        return torch.ones(args[0].shape, dtype=kwargs.get("dtype") or args[0].dtype)
+    if op.overloadpacket.__name__.endswith("_") and torch.Tag.inplace_view not in op.tags:
+        return args[0] if op._schema.returns else None
+    if op.is_view or op._schema.is_mutable or op is aten._unsafe_view.default:
+        return op(*args, **kwargs)
+
+    def layout(tensor):
+        return SimpleNamespace(size=tensor.shape, stride=tensor.stride(), dtype=tensor.dtype)
+
+    if (key := (op, repr(_map(layout, (args, kwargs), torch.Tensor)))) not in _layouts:
+        _layouts[key] = _map(layout, op(*args, **kwargs), torch.Tensor)
+    return _map(lambda each: torch.empty_strided(**vars(each), device="meta"), _layouts[key], SimpleNamespace)
 
 
 def _attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False, **options):
@@ -407,7 +451,7 @@ def _autocast(op, dtype, *args, **kwargs):
 
     op = _attention if op is aten.scaled_dot_product_attention.default else op
     with torch._C._ExcludeDispatchKeyGuard(torch._C.DispatchKeySet(torch._C.DispatchKey.AutocastPrivateUse1)):
-        return op(*tree_map(cast, args), **tree_map(cast, kwargs))
+        return op(*_map(cast, args), **_map(cast, kwargs))
 
 
 # ------------------------------------------------------------------ installation
@@ -477,10 +521,10 @@ def install() -> None:
     _foreach_utils._foreach_supported_types.append(TwinTensor)
     sys.modules["torch.optim.optimizer"]._foreach_supported_types.append(TwinTensor)
     torch.__future__.set_swap_module_params_on_conversion(True)  # keeps tied weights tied
-    torch.Tensor.backward = torch.autograd.set_multithreading_enabled(False)(torch.Tensor.backward)
-    torch.autograd.set_multithreading_enabled(True)
+    torch.Tensor.backward = partialmethod(_backward, torch.Tensor.backward)
     torch.Tensor.pin_memory = lambda self: _pin(self.clone())
     empty = torch.empty
+    _device._device_constructors()  # caches the functions to which `with torch.device(...)` applies
 
     def empty_or_pinned(*args, pin_memory=False, **kwargs):
         return _pin(empty(*args, **kwargs)) if pin_memory else empty(*args, **kwargs)
