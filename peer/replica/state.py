@@ -228,8 +228,16 @@ class SuppressOutOfMemory:
 
 
 def offloaded_copy(tensor: Tensor) -> Tensor:
-    """Return a copy of a tensor on the CPU. If a GPU is available, pinned memory is used to speed up transfers."""
-    return torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=torch.cuda.is_available()).copy_(tensor)
+    """Return a copy of a tensor on the CPU.
+
+    If a GPU is available, pinned memory is used to speed up transfers, unless the driver refuses to pin more. The limit
+    of WSL2 can be as low as 0.5 GB.
+    """
+    try:
+        copy = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=torch.cuda.is_available())
+    except RuntimeError:
+        copy = torch.empty(tensor.shape, dtype=tensor.dtype)
+    return copy.copy_(tensor)
 
 
 def upload(tensor: Tensor, device: torch.device) -> Tensor:
@@ -238,7 +246,7 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
         return tensor
     if device.type == "cuda" and tensor.device.type == "cpu":
         # PyTorch keeps the pinned memory alive until the copy has completed, even if the tensor is freed earlier.
-        return tensor.pin_memory().to(device, non_blocking=True)
+        return offloaded_copy(tensor).to(device, non_blocking=True)
     return tensor.to(device)
 
 
