@@ -24,7 +24,8 @@ from peer.lm.models.lora import LoraConfig
 from peer.lm.models.quantization import frozen_bytes
 from peer.lm.optim import INNER_OPTIMIZERS
 from peer.lm.optim.config import InnerConfig
-from peer.lm.training.placement import DESKTOP_BYTES, SPARE_BYTES, choose_placement, pass_bytes, state_sizes
+from peer.lm.training.gpu_memory import DESKTOP_BYTES
+from peer.lm.training.placement import SPARE_BYTES, choose_placement, pass_bytes, state_sizes
 from peer.replica.state import shapes_of
 
 MODELS = ("gpt-125m", "gpt-350m", "gpt-720m")

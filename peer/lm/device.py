@@ -97,8 +97,8 @@ def choose_backend(name: str, dtype: str = "auto", compiled: bool | None = None)
     Args:
         name: Device name.
         dtype: A key of `DTYPES`, or "auto" to select the dtype with `matmul_dtype`.
-        compiled: Whether to use torch.compile. If None, compilation is enabled on GPUs that compute in 16 bits, provided
-            that a C compiler is available for Triton.
+        compiled: Whether to use torch.compile. If None, compilation is enabled on GPUs that compute in 16 bits,
+            provided that a C compiler is available for Triton.
 
     Raises:
         ConfigError: If the device is unusable.

@@ -1,9 +1,9 @@
 """Use NVIDIA's NVML library to detect other programs that are running on the peer's GPU.
 
 A program is considered active if it uses the GPU's streaming multiprocessors. An idle desktop and programs that only
-hold GPU memory are not considered active. If NVML does not report per-process utilization, any program that computes and
-does not draw is considered active. Detection is unavailable without NVML, on non-NVIDIA devices, and in containers that
-hide other processes. WSL2 does not see the programs of Windows.
+hold GPU memory are not considered active. If NVML does not report per-process utilization, any program that computes
+and does not draw is considered active. Detection is unavailable without NVML, on non-NVIDIA devices, and in containers
+that hide other processes. WSL2 does not see the programs of Windows.
 
 peerloom's own processes recognize each other by `join_group`, however they were started.
 """

@@ -25,8 +25,8 @@ from peer.lm.daemon.startup import requested_run
 from peer.lm.device import choose_backend, unused_gpu_warning
 from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest, load_run
 from peer.lm.models import configs
+from peer.lm.training.gpu_memory import DESKTOP_BYTES
 from peer.lm.training.host_memory import count_trained_parameters, missing_gpu_bytes, training_need
-from peer.lm.training.placement import DESKTOP_BYTES
 from peer.membership.member_list import MemberList
 from peer.monitoring.status import known_bootstraps, read_status
 from peer.net.base import BootstrapFailure, Network, describe_isolation

@@ -80,13 +80,13 @@ def set_up_training(
     loader = SourceLoader(tokenizer, length, run.shards, run.seed, home.cache)
     reader = loader.open(data.train)
     gradients = _gradient_accumulator(config, run, home, backend, workers)
-    logger.info("training on %s (micro-batch %d, batch %d)", backend, gradients.micro_batch, run.data.batch)
     release_freed_memory()  # On a GPU, this includes the copy of the model that was built on the CPU.
     shapes = shapes_of(causal_lm.trained_parameters(gradients.model))
     placement = place_state(run, backend, shapes, free_gpu_bytes(backend))
+    trainer = Trainer(run, gradients, reader, placement, info)
+    logger.info("training on %s (micro-batch %d, batch %d)", backend, gradients.micro_batch, run.data.batch)
     if placement.reason:
         logger.info("%s", placement.reason)
-    trainer = Trainer(run, gradients, reader, placement, info)
     info.model = run.model
     info.dtype = str(backend.dtype).removeprefix("torch.")
     info.join_command = "peer join {}"

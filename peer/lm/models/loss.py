@@ -69,7 +69,7 @@ class NextTokenLoss:
                 return _unpacked_loss(self._model, inputs, targets, positions)
             return self._loss(self._model, inputs, targets)
         head = self._model.get_output_embeddings().weight  # (vocabulary, width)
-        rows = 1 << (max(1, CHUNK_LOGITS // len(head)).bit_length() - 1)
+        rows = chunk_tokens(len(head))
         if positions is not None:
             labeled = targets != IGNORE_INDEX
             hidden, targets = self._hidden_states(self._model, inputs, positions)[labeled.flatten()], targets[labeled]
@@ -83,6 +83,11 @@ class NextTokenLoss:
         chunks = zip(torch.split(hidden, rows), torch.split(targets, rows), strict=True)
         losses = (functional.cross_entropy(functional.linear(x, head).float(), y, reduction="sum") for x, y in chunks)
         return sum(losses) / len(targets)
+
+
+def chunk_tokens(vocabulary: int) -> int:
+    """Return the number of tokens whose logits are computed at a time."""
+    return 1 << (max(1, CHUNK_LOGITS // vocabulary).bit_length() - 1)
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from typing import Any
 
 import numpy as np
 import torch
@@ -10,9 +11,12 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from peer.lm.device import Backend, memory_error
+from peer.lm.models.causal_lm import trained_parameters
 from peer.lm.models.chat import count_labels, split_windows
 from peer.lm.models.loss import NextTokenLoss, fuse_rms_norms
-from peer.replica.state import is_out_of_memory, upload
+from peer.lm.training.gpu_memory import claim_share, limit_allocator
+from peer.lm.training.placement import SPARE_BYTES, pass_bytes
+from peer.replica.state import is_out_of_memory, shapes_of, upload
 
 MICRO_TOKENS = {"cpu": 1024, "cuda": 16384, "mps": 8192}
 """Maximum number of tokens per micro-batch, by device type."""
@@ -38,14 +42,16 @@ class GradientAccumulator:
     The model is moved to the backend's device.
 
     Attributes:
-        micro_batch: Number of sequences per forward pass. This number is halved after an out-of-memory error. If the
-            micro-batch size is already 1, gradient checkpointing is enabled instead. Both changes are reverted
-            periodically, since other programs may have released memory.
+        micro_batch: Number of sequences per forward pass. On a GPU, it follows the free memory (see `plan_memory`). It
+            is also halved after an out-of-memory error. If it is already 1, gradient checkpointing is enabled instead.
+            These changes are reverted periodically, since other programs may have released memory.
     """
 
     def __init__(self, model: nn.Module, backend: Backend, batch: int, length: int) -> None:
         self.model = model.to(backend.device)
         self.backend = backend
+        self._length = length
+        self._needed_bytes: dict[int, int] = {}  # for each size of a micro-batch
         tokens = MICRO_TOKENS.get(backend.device.type, MICRO_TOKENS["cpu"])
         self.micro_batch = self._max_micro_batch = min(batch, max(1, tokens // length))
         self._set_compiled(backend.compiled)
@@ -63,6 +69,24 @@ class GradientAccumulator:
     def is_compiled(self) -> bool:
         """Whether torch.compile is in use. It is disabled if it fails."""
         return self._loss.compiled
+
+    def plan_memory(self, config: dict[str, Any], state_bytes: int = 0) -> None:
+        """On a GPU, use only micro-batches that are estimated to fit into this process's share of the memory.
+
+        Args:
+            config: The model's configuration.
+            state_bytes: GPU memory that the optimizers have yet to allocate.
+        """
+        device = self.backend.device
+        if device.type != "cuda":
+            return
+        shapes = shapes_of(trained_parameters(self.model))
+        fixed_bytes = torch.cuda.memory_allocated(device) + state_bytes + SPARE_BYTES
+        for halvings in range(self._max_micro_batch.bit_length()):
+            count = self._max_micro_batch >> halvings
+            estimate = pass_bytes(config, shapes, count * self._length, self.backend.dtype, checkpointing=False)
+            self._needed_bytes[count] = fixed_bytes + estimate
+        self.micro_batch = self._fitting_micro_batch()
 
     def begin(self) -> None:
         """Start or restart training.
@@ -89,9 +113,9 @@ class GradientAccumulator:
             The mean loss multiplied by ``share``, or None if the computation was abandoned.
 
         Raises:
-            ConfigError: If a single sequence does not fit into memory.
+            OutOfMemory: If a single sequence does not fit into memory.
         """
-        self._grow_if_due()
+        self._adapt_micro_batch()
         while True:
             try:
                 return self._accumulate(windows, share, scale)
@@ -108,6 +132,8 @@ class GradientAccumulator:
                     raise
             self.zero_grad()
             torch.cuda.empty_cache()
+            if self.backend.device.type == "cuda":
+                limit_allocator(self.backend.device)
 
     def wait_for_forward(self) -> None:
         """On a GPU, block until the batch's last forward pass has finished.
@@ -152,14 +178,27 @@ class GradientAccumulator:
             fuse_rms_norms(self.model)
         self._loss: NextTokenLoss = NextTokenLoss(self.model, compiled)
 
-    def _grow_if_due(self) -> None:
+    def _fitting_micro_batch(self) -> int:
+        """Return the largest micro-batch that is expected to fit now. On a GPU, the allocator's limit is updated."""
+        if self.backend.device.type != "cuda":
+            return self._max_micro_batch
+        share_bytes = claim_share(self.backend.device)
+        fitting = (count for count, needed_bytes in self._needed_bytes.items() if needed_bytes <= share_bytes)
+        return max(fitting, default=1 if self._needed_bytes else self._max_micro_batch)
+
+    def _adapt_micro_batch(self) -> None:
+        """Shrink at once if others need memory, but grow only periodically, because a new size may be compiled."""
+        fitting = self._fitting_micro_batch()
+        if fitting < self.micro_batch:
+            self.micro_batch = fitting
+            torch.cuda.empty_cache()
         self._stable_steps += 1
         if self._stable_steps % self._growth_steps:
             return
         if self._checkpointing and not self._keeps_checkpointing:
             self._set_checkpointing(False)
-        elif self.micro_batch < self._max_micro_batch:
-            self.micro_batch = min(2 * self.micro_batch, self._max_micro_batch)
+        elif self.micro_batch < fitting:
+            self.micro_batch = min(2 * self.micro_batch, fitting)
         else:
             self._growth_steps = GROWTH_STEPS
 
@@ -175,7 +214,6 @@ class GradientAccumulator:
     def _shrink(self, length: int) -> None:
         """Halve the micro-batch size, or enable gradient checkpointing. The effective batch size is unchanged."""
         self._stable_steps = 0
-        self._growth_steps = 2 * self._growth_steps
         if self.micro_batch > 1:
             self.micro_batch //= 2
             logger.info("memory is low; temporarily reducing the micro-batch size to %d", self.micro_batch)
@@ -184,6 +222,7 @@ class GradientAccumulator:
             logger.info("memory is low; temporarily enabling gradient checkpointing, which is slower")
         else:
             raise memory_error(self.backend.device, f"a single sequence of {length} tokens")
+        self._growth_steps = 2 * self._growth_steps
 
 
 @torch.no_grad()
@@ -200,6 +239,8 @@ def batch_loss(model: nn.Module, windows: NDArray[np.int64], backend: Backend, m
     loss = NextTokenLoss(model)
     device = backend.device
     dtype = backend.dtype
+    if device.type == "cuda":
+        limit_allocator(device)
     while micro_batch:
         try:
             parts = np.split(windows, range(micro_batch, len(windows), micro_batch))

@@ -232,6 +232,7 @@ def run_worker(workers: WorkerGroup, device: str) -> NoReturn:
     else:
         model = causal_lm.build_model(task.config, seed=0)
     gradients = GradientAccumulator(model, backend, task.batch, task.length)
+    gradients.plan_memory(task.config)
     parameters = list(causal_lm.trained_parameters(model).values())
     logger.info("worker process %d is using %s", workers.rank, backend)
     while True:

@@ -23,7 +23,9 @@ from peer.lm.data.sampler import batches_by_size
 from peer.lm.device import Backend
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
+from peer.lm.models.loss import PLAIN_DECODERS, chunk_tokens
 from peer.lm.optim.config import InnerConfig
+from peer.lm.training.gpu_memory import claim_share
 from peer.replica.state import offloaded_copy
 from peer.system import memory
 from peer.system.units import size
@@ -36,9 +38,6 @@ A tensor that exceeds this limit is updated as a single chunk.
 
 SPARE_BYTES = 2**29
 """GPU memory reserved for library workspaces and fragmentation."""
-
-DESKTOP_BYTES = 2**30
-"""GPU memory that the driver and a desktop typically use."""
 
 HOST_SHARE = 0.5
 """Maximum fraction of CPU memory used for offloaded state."""
@@ -63,11 +62,13 @@ class Placement:
         moved: Names of the offloaded parameters for each part of the state (see `Sizes`).
         missing_bytes: Additional GPU memory in bytes that is still required after offloading.
         reason: Human-readable explanation of the placement, used in log messages.
+        resident_bytes: Size of the state that is not offloaded.
     """
 
     moved: Mapping[str, Collection[str]] = field(default_factory=dict)
     missing_bytes: int = 0
     reason: str = ""
+    resident_bytes: int = 0
 
 
 def choose_placement(sizes: Sizes, needed_bytes: int, gpu_bytes: int, host_bytes: int) -> Placement:
@@ -86,7 +87,7 @@ def choose_placement(sizes: Sizes, needed_bytes: int, gpu_bytes: int, host_bytes
             reason += f"; {size(before - missing)} of {part} state is offloaded to the CPU"
     if missing > 0:
         reason += f"; {size(missing)} more is needed"
-    return Placement(moved, max(0, missing), reason)
+    return Placement(moved, max(0, missing), reason, gpu_bytes + missing - needed_bytes)
 
 
 def pinned_bytes(size_bytes: int) -> int:
@@ -95,8 +96,10 @@ def pinned_bytes(size_bytes: int) -> int:
 
 
 def free_gpu_bytes(backend: Backend) -> int | None:
-    """Return the free memory of an NVIDIA or AMD GPU, or None for other devices, which do not use offloading."""
-    return torch.cuda.mem_get_info(backend.device)[0] if backend.device.type == "cuda" else None
+    """Return the unused part of this process's share of an NVIDIA or AMD GPU. Other devices do not use offloading."""
+    if backend.device.type != "cuda":
+        return None
+    return max(0, claim_share(backend.device) - torch.cuda.memory_allocated(backend.device))
 
 
 def place_state(run: Manifest, backend: Backend, shapes: Shapes, free_bytes: int | None) -> Placement:
@@ -132,7 +135,11 @@ def pass_bytes(config: dict[str, Any], shapes: Shapes, tokens: int, dtype: torch
     activation_bytes = 4 * width * layers + 2 * layer_bytes if checkpointing else layers * layer_bytes
     logit_bytes = 3 * 4 * vocabulary  # logits, log-probabilities and their gradients
     parameter_bytes = 4 if dtype is torch.float32 else 4 + dtype.itemsize
-    return parameter_bytes * sum(map(prod, shapes.values())) + tokens * (activation_bytes + logit_bytes)
+    loss_bytes = tokens * logit_bytes
+    if model.model_type in PLAIN_DECODERS and tokens > chunk_tokens(vocabulary):
+        # The chunked loss also holds a gradient of the output layer, and a chunk's contribution to it.
+        loss_bytes = chunk_tokens(vocabulary) * logit_bytes + (4 + dtype.itemsize) * vocabulary * width
+    return parameter_bytes * sum(map(prod, shapes.values())) + tokens * activation_bytes + loss_bytes
 
 
 def state_sizes(inner: InnerConfig, shapes: Shapes) -> Sizes:

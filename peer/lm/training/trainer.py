@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from peer.errors import Cancelled, ConfigError, PeerError
+from peer.errors import Cancelled, ConfigError, OutOfMemory, PeerError
 from peer.events import TaskInfo
 from peer.lm.data.loader import Mixture
 from peer.lm.data.sampler import Cursor, DataCursor, Ints
@@ -31,6 +31,11 @@ if TYPE_CHECKING:
 
 MAX_FAILED_UPDATES = 3
 """Maximum number of consecutive out-of-memory errors in the optimizer."""
+
+PROVEN_STEPS = 2
+"""After this many steps, all state has been allocated, so only another program can cause a lack of GPU memory."""
+
+MEMORY_RETRY_S = 1.0
 
 VALIDATION_BATCH_TOKENS, MIN_VALIDATION_BATCHES = 1024, 4
 """Target size of a validation batch (in tokens) and the minimum number of validation batches.
@@ -84,7 +89,9 @@ class Trainer:
         offloaded = [weights[name] for name in self.offload.get("inner", ())]
         self.inner = PartwiseOptimizer(run.inner.build(weights, run.seed), self._weights, offloaded)
         self.cursor = Cursor()
-        self._failed_updates = self._revision = 0
+        self._failed_updates = self._revision = self._steps = 0
+        self._is_waiting_for_memory = False
+        gradients.plan_memory(run.config, placement.resident_bytes if placement else 0)
         self._reset_scaler()
 
     @property
@@ -95,7 +102,8 @@ class Trainer:
     def step(self, optimizer: Optimizer) -> None:
         """Perform one inner step.
 
-        The step is skipped if the peer leaves the run or the gradient computation is abandoned.
+        The step is skipped if the peer leaves the run, if the gradient computation is abandoned, or if another program
+        has taken the GPU's memory.
         """
 
         def is_cancelled() -> bool:
@@ -115,7 +123,7 @@ class Trainer:
             self._revision = revision
             self.gradients.begin()
             self._reset_scaler()
-        loss = self.gradients.accumulate(batch, scale=self._scaler.get_scale())
+        loss = self._accumulate(batch)
         self.gradients.wait_for_forward()
         info.micro_batch = self.gradients.micro_batch
         info.bad_rows = self._reader.bad_rows
@@ -123,6 +131,9 @@ class Trainer:
             self.cursor = cursor  # Advance the cursor first, because the optimizer step may save it in a checkpoint.
             self._try_update(optimizer, loss)
         self.gradients.zero_grad()
+        if self._is_waiting_for_memory:
+            torch.cuda.empty_cache()
+            runtime.sleep(MEMORY_RETRY_S)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the current read position in the training data."""
@@ -135,6 +146,24 @@ class Trainer:
     def close(self) -> None:
         """Close the data reader. No further steps can be taken afterwards."""
         self._reader.close()
+
+    def _accumulate(self, batch: Ints) -> Tensor | None:
+        """Compute the gradients and return the loss, or None if the step must be skipped."""
+        try:
+            loss = self.gradients.accumulate(batch, scale=self._scaler.get_scale())
+        except OutOfMemory:
+            if self.device.type != "cuda" or self._steps < PROVEN_STEPS:
+                raise
+            if not self._is_waiting_for_memory:
+                logger.warning("another program has taken the memory of %s; close it to continue training", self.device)
+            self._is_waiting_for_memory = True
+            return None
+        if loss is not None:
+            if self._is_waiting_for_memory:
+                logger.info("%s has enough memory again", self.device)
+            self._is_waiting_for_memory = False
+            self._steps += 1
+        return loss
 
     def _reset_scaler(self) -> None:
         """Reset the loss scaler that prevents float16 gradients from underflowing.
