@@ -8,6 +8,7 @@ from typing import TextIO
 
 import click
 
+from peer.lm.models.configs import preset_names
 from peer.system.progress import loading_torch
 
 from .help import Command, examples, option
@@ -17,8 +18,14 @@ _COLORS = {"pass": "green", "fail": "red"}
 
 @click.command(name="benchmark", cls=Command, epilog=examples("peer benchmark --out report.md"))
 @option("--device", default="auto", metavar="NAME", help="Device to test: cuda:1, mps or cpu.  [default: the GPU]")
+@option(
+    "--model",
+    type=click.Choice(preset_names()),
+    metavar="NAME",
+    help="Preset to measure.  [default: gpt-125m and gpt-350m]",
+)
 @option("--out", type=click.File("w", "utf-8", lazy=True), metavar="FILE", help="Also write the report to FILE.")
-def command(device: str, out: TextIO | None) -> None:
+def command(device: str, model: str | None, out: TextIO | None) -> None:
     """Check that this machine's GPU trains correctly, and measure its speed.
 
     Gradients, optimizers and the codec are compared with the CPU's. Two local peers then train a small model, each on
@@ -34,7 +41,7 @@ def command(device: str, out: TextIO | None) -> None:
     backend = choose_gpu(device)
     results = []
     with tempfile.TemporaryDirectory(prefix="peer-benchmark-") as folder:
-        for name, result in run_checks(list(list_checks(backend)), Path(folder)):
+        for name, result in run_checks(list(list_checks(backend, model)), Path(folder)):
             results.append((name, result))
             status = click.style(f"{result.status:<8}", fg=_COLORS.get(result.status))
             click.echo(f"{status} {name}: {result.detail}", err=True)

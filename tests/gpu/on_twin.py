@@ -39,6 +39,7 @@ from tests.lm.local_training import LocalPeer, assert_equal, sequences, tiny
 from tests.simulation.simulate_command import write_grid
 from tests.support.memory_swarm import MemorySwarm, real_time_run
 from tests.support.second_device import twin
+from tests.support.second_device.machines import MACHINES
 from tests.support.second_device.twin import CARD, COUNTS, leave_free
 
 GPU: Any = twin
@@ -56,6 +57,7 @@ def fresh_device(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     before = dict(vars(CARD))
     yield
     vars(CARD).update(before)
+    GPU.ALLOCATORS[0].fraction = 1.0
 
 
 def trainer(
@@ -334,7 +336,9 @@ def test_simulate_and_compare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 def run_benchmark_checks(folder: Path, *names: str) -> dict[str, str]:
     """Return the status of the checks of `peer benchmark` whose names begin with one of `names`."""
-    checks = [each for each in list_checks(choose_backend("auto", compiled=False)) if each[0].startswith(names)]
+    checks = [
+        each for each in list_checks(choose_backend("auto", compiled=False), "gpt-nano") if each[0].startswith(names)
+    ]
     results = {name: run_check(check, folder / "check") for name, check in checks}
     print(results)
     return {name: result.status for name, result in results.items()}
@@ -342,8 +346,20 @@ def run_benchmark_checks(folder: Path, *names: str) -> dict[str, str]:
 
 @pytest.mark.slow
 def test_the_benchmark_passes_on_a_correct_device(tmp_path: Path) -> None:
-    statuses = run_benchmark_checks(tmp_path, "gradient", "adamw", "lordo", "muon", "offloading", "codec", "resuming")
-    assert list(statuses.values()) == ["pass"] * 9
+    names = ("gradient", "adamw", "lordo", "muon", "orthogonalized", "offloading", "codec", "one-bit", "resuming")
+    assert list(run_benchmark_checks(tmp_path, *names).values()) == ["pass"] * 12
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_limited", "status"), [(True, "pass"), (False, "fail")])
+def test_the_benchmark_notices_if_the_allocator_has_no_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_limited: bool, status: str
+) -> None:
+    vars(CARD).update(vars(MACHINES["wsl2"]))
+    leave_free(600 << 20)
+    if not is_limited:
+        monkeypatch.setattr(GPU.Allocator, "set_fraction", lambda allocator, fraction: None)
+    assert run_benchmark_checks(tmp_path, "running out") == {"running out of memory": status}
 
 
 @pytest.mark.slow
@@ -351,6 +367,8 @@ def test_the_benchmark_passes_on_a_correct_device(tmp_path: Path) -> None:
     ("operation", "spoil", "check"),
     [
         ("_fft_r2c", lambda x: x.conj_physical(), "codec"),
+        ("_fft_r2c", lambda x: x.conj_physical(), "one-bit"),
+        ("baddbmm", lambda x: 1.05 * x, "orthogonalized"),
         ("_foreach_sqrt", lambda x: 1.01 * x, "adamw"),
         ("_to_copy", lambda x: x.bfloat16().half() if x.dtype == torch.float16 else x, "gradient in fp16"),
         ("mm", lambda x: x.bfloat16().to(x.dtype), "gradient in fp32"),

@@ -22,6 +22,7 @@ from peer.lm.benchmark.training import TIMEOUT_S, demo_run, train_alone
 from peer.lm.device import Backend
 from peer.lm.manifest import Manifest
 from peer.lm.models.causal_lm import build_model, trained_parameters
+from peer.lm.training.gpu_memory import MARGIN_BYTES, limit_allocator
 from peer.lm.training.gradient_accumulation import GradientAccumulator
 from peer.lm.training.placement import PartwiseOptimizer
 from peer.replica.outer_step import outer_step
@@ -33,6 +34,7 @@ from peer.system import gpu_usage
 CPU = torch.device("cpu")
 SEED = bytes(16)
 STEPS = 3
+OUTER_SHAPES = ((768, 768), (768, 2048), (2048, 768))
 
 MAX_GRADIENT_ERROR = {torch.float32: 1e-3, torch.float16: 5e-3, torch.bfloat16: 4e-2}
 """Relative error of a gradient. In the 16-bit formats, this is about four times the error measured on a CPU."""
@@ -40,18 +42,34 @@ MAX_GRADIENT_ERROR = {torch.float32: 1e-3, torch.float16: 5e-3, torch.bfloat16: 
 MAX_UPDATE_ERROR = {"adamw": 1e-3, "lordo": 1e-2, "muon": 1e-1}
 """Relative error of an optimizer's update. On a GPU, Muon orthogonalizes in 16 bits."""
 
+MAX_ORTHOGONALIZATION_ERROR = 0.1
+"""Relative error of an outer step. It is about 0.02 in bfloat16, and 0.4 if the step is not orthogonalized."""
+
 MAX_DECODING_ERROR = 1e-5
 
-MAX_DISTANCE_LEFT = 0.6
-"""Error of a delta, relative to the difference between the two models. The codec leaves about 0.5."""
+MAX_DISTANCE_LEFT = {False: 0.6, True: 0.75}
+"""Error of a delta relative to the difference between the two models, for the usual and for the one-bit codec.
+
+They leave about 0.5 and 0.65.
+"""
 
 LOSS_SCALE = 1024.0
 DETECTION_S = 60.0
 
 
 def check_gradient(backend: Backend, folder: Path) -> Result:
-    """Compare a gradient with the one that the CPU computes in float32."""
-    run = demo_run()
+    """Compare a gradient of a small model with the one that the CPU computes in float32."""
+    return _compare_gradients(demo_run(), backend)
+
+
+def check_preset_gradient(model: str, backend: Backend, folder: Path) -> Result:
+    """Do the same for one layer of a preset, whose sizes select other kernels and the chunked loss."""
+    run = Manifest.preset(model)
+    layers = "n_layer" if "n_layer" in run.config else "num_hidden_layers"
+    return _compare_gradients(replace(run, config=run.config | {layers: 1}, data=replace(run.data, batch=2)), backend)
+
+
+def _compare_gradients(run: Manifest, backend: Backend) -> Result:
     expected = _gradient(_build_accumulator(run, Backend(CPU)), run)
     accumulator = _build_accumulator(run, backend)
     found = _gradient(accumulator, run)
@@ -66,26 +84,40 @@ def check_optimizer(name: str, backend: Backend, folder: Path) -> Result:
     return compare("relative error", error, MAX_UPDATE_ERROR[name])
 
 
+def check_orthogonalization(backend: Backend, folder: Path) -> Result:
+    """Compare an orthogonalized outer step with that of the CPU, given the same local update."""
+
+    def move(device: torch.device) -> Tensor:
+        generator = torch.Generator().manual_seed(0)
+        updates = {f"layers.0.{shape}.weight": torch.randn(shape, generator=generator) for shape in OUTER_SHAPES}
+        weights = {name: torch.zeros_like(each, device=device) for name, each in updates.items()}
+        anchor = {name: -each.to(device) for name, each in updates.items()}
+        outer_step(State(weights, anchor), gain=2.0, rate=0.5, orthogonalized=True)
+        return _flatten(weights)
+
+    return compare("relative error", _distance(move(backend.device), move(CPU)), MAX_ORTHOGONALIZATION_ERROR)
+
+
 def check_offloading(backend: Backend, folder: Path) -> Result:
-    """Check that offloading the optimizers' state does not change their result."""
-    error = _distance(_update("adamw", backend.device, is_offloaded=True), _update("adamw", backend.device))
-    return compare("relative difference", error, 0.0)
+    """Check that offloading the optimizers' state does not change their result. Muon uses AdamW for the embeddings."""
+    update = partial(_update, "muon", backend.device, orthogonalized=True)
+    return compare("relative difference", _distance(update(is_offloaded=True), update()), 0.0)
 
 
-def check_codec(backend: Backend, folder: Path) -> Result:
+def check_codec(is_one_bit: bool, backend: Backend, folder: Path) -> Result:
     """Average with a model on the CPU during training, in both roles."""
     with train_alone(demo_run(), backend, folder) as peer:
-        errors = [peer.train_during(partial(_exchange, is_initiator=role)) for role in (True, False) * STEPS]
-    left = compare("distance left", float(np.max([each for each, _ in errors])), MAX_DISTANCE_LEFT)
+        errors = [peer.train_during(partial(_exchange, role, is_one_bit)) for role in (True, False) * STEPS]
+    left = compare("distance left", float(np.max([each for each, _ in errors])), MAX_DISTANCE_LEFT[is_one_bit])
     decoding = compare("decoding error", float(np.max([each for _, each in errors])), MAX_DECODING_ERROR)
     return Result("pass" if left.status == decoding.status == "pass" else "fail", f"{left.detail}, {decoding.detail}")
 
 
-def check_codec_sizes(model: str, backend: Backend, folder: Path) -> Result:
+def check_codec_sizes(model: str, is_one_bit: bool, backend: Backend, folder: Path) -> Result:
     """Encode a slice of a preset on the device and decode it on the CPU, and the reverse. FFT kernels vary by size."""
     run = Manifest.preset(model)
-    shapes = shapes_of(trained_parameters(build_model(run.config, run.seed)))
-    layout = SlicedModel(shapes, run.exchange.codec).layout([0])
+    shapes = shapes_of(trained_parameters(run.build_on_meta()))
+    layout = SlicedModel(shapes, run.exchange.codec).layout([0], is_one_bit)
     errors = []
     for encoder, decoder in ((backend.device, CPU), (CPU, backend.device)):
         a = {name: torch.randn(shape, device=encoder) for name, shape in shapes.items()}
@@ -98,7 +130,7 @@ def check_codec_sizes(model: str, backend: Backend, folder: Path) -> Result:
         Delta(layout, b"".join(replies), SEED).add_(1.0, decoded)
         found, expected = (torch.cat([each.gather(x).cpu().flatten() for each in layout.batches]) for x in (decoded, a))
         errors.append(_distance(found, expected))
-    return compare("distance left", float(np.max(errors)), MAX_DISTANCE_LEFT)
+    return compare("distance left", float(np.max(errors)), MAX_DISTANCE_LEFT[is_one_bit])
 
 
 def check_resuming(backend: Backend, folder: Path) -> Result:
@@ -118,12 +150,15 @@ def check_resuming(backend: Backend, folder: Path) -> Result:
 
 
 def check_out_of_memory(backend: Backend, folder: Path) -> Result:
-    """Compute a gradient with sufficient and with insufficient memory."""
+    """Compute a gradient with sufficient memory, and with so little that only the allocator's limit is exceeded."""
     device = backend.device
-    if device.type != "cuda" or not hasattr(torch.cuda, "set_per_process_memory_fraction"):
+    if device.type != "cuda":
         return Result("skipped", "only the memory of an NVIDIA or AMD GPU can be limited")
-    run = Manifest.preset("gpt-10m").with_bundled_text()
-    accumulator = _build_accumulator(run, backend)
+    run = demo_run()
+    run = replace(run, data=replace(run.data, batch=128))
+    # Without `plan_memory`, the lack of memory is not foreseen.
+    model = build_model(run.config, run.seed)
+    accumulator = GradientAccumulator(model, backend, run.data.batch, run.data.sequence_length)
     micro_batch = accumulator.micro_batch
     torch.cuda.empty_cache()
     idle_bytes = torch.cuda.memory_reserved(device)
@@ -131,15 +166,13 @@ def check_out_of_memory(backend: Backend, folder: Path) -> Result:
     expected = _gradient(accumulator, run)
     limit_bytes = (idle_bytes + torch.cuda.max_memory_reserved(device)) // 2
     torch.cuda.empty_cache()
-    torch.cuda.set_per_process_memory_fraction(
-        limit_bytes / torch.cuda.get_device_properties(device).total_memory, device
+    ballast = torch.zeros(
+        max(0, limit_allocator(device) - MARGIN_BYTES - limit_bytes), dtype=torch.uint8, device=device
     )
-    try:
-        error = _distance(_gradient(accumulator, run), expected)
-    finally:
-        torch.cuda.set_per_process_memory_fraction(1.0, device)
+    error = _distance(_gradient(accumulator, run), expected)
+    del ballast
     if accumulator.micro_batch == micro_batch:
-        return Result("fail", "the step did not run out of memory")
+        return Result("fail", "the step did not run out of memory, so a large model may spill into RAM")
     what = f"micro-batch {accumulator.micro_batch} instead of {micro_batch}, relative error"
     return compare(what, error, MAX_GRADIENT_ERROR[backend.dtype])
 
@@ -167,7 +200,10 @@ def check_yielding(backend: Backend, folder: Path) -> Result:
 
 
 def _build_accumulator(run: Manifest, backend: Backend) -> GradientAccumulator:
-    return GradientAccumulator(build_model(run.config, run.seed), backend, run.data.batch, run.data.sequence_length)
+    model = build_model(run.config, run.seed)
+    accumulator = GradientAccumulator(model, backend, run.data.batch, run.data.sequence_length)
+    accumulator.plan_memory(run.config)
+    return accumulator
 
 
 def _gradient(accumulator: GradientAccumulator, run: Manifest) -> Tensor:
@@ -180,7 +216,7 @@ def _gradient(accumulator: GradientAccumulator, run: Manifest) -> Tensor:
 
 
 @torch.no_grad()
-def _update(optimizer: str, device: torch.device, is_offloaded: bool = False) -> Tensor:
+def _update(optimizer: str, device: torch.device, is_offloaded: bool = False, orthogonalized: bool = False) -> Tensor:
     """Return the change of the weights in some steps with fixed random gradients."""
     run = demo_run()
     weights = trained_parameters(build_model(run.config, run.seed).to(device))
@@ -193,16 +229,16 @@ def _update(optimizer: str, device: torch.device, is_offloaded: bool = False) ->
         for weight in weights.values():
             weight.grad = torch.randn(weight.shape, generator=generator).to(device)
         steps.step()
-    outer_step(State(weights, anchor), gain=2.0, rate=0.5)
+    outer_step(State(weights, anchor), gain=2.0, rate=0.5, orthogonalized=orthogonalized)
     return _flatten(weights) - before
 
 
-def _exchange(replica: Replica, is_initiator: bool) -> tuple[float, float]:
+def _exchange(is_initiator: bool, is_one_bit: bool, replica: Replica) -> tuple[float, float]:
     """Return the relative distance that a delta leaves, and the difference between its decodings on both devices."""
     state = replica.state
     view = WeightsView(state, replica.lock)
     model = SlicedModel(shapes_of(state.weights), replica.run.exchange.codec)
-    layout = model.layout(range(model.count))
+    layout = model.layout(range(model.count), is_one_bit)
     partner = {name: torch.randn(weight.shape) for name, weight in state.weights.items()}
     replies = []
     for batch in layout.batches:

@@ -33,7 +33,12 @@ Check = Callable[[Path], Result]
 """A picklable function that is given a folder that does not exist yet."""
 
 MODELS = ("gpt-125m", "gpt-350m")
+ARCHITECTURES = ("gpt-125m", "gpt2-124m")
+"""One preset of each architecture."""
+
 CPU_MODEL = "gpt-nano"
+
+CODECS = {False: "codec", True: "one-bit codec"}
 
 CHECK_TIMEOUT_S = 900.0
 
@@ -67,8 +72,13 @@ def describe_machine(backend: Backend) -> dict[str, str]:
     }
 
 
-def list_checks(backend: Backend) -> Iterator[tuple[str, Check]]:
-    """Yield the names and the checks: first correctness, then speed, and then the swarm."""
+def list_checks(backend: Backend, model: str | None = None) -> Iterator[tuple[str, Check]]:
+    """Yield the names and the checks: first correctness, then speed, and then the swarm.
+
+    Args:
+        backend: The backend to test.
+        model: The only preset to check at its real size.
+    """
     device = backend.device
     is_gpu = device.type != "cpu"
     eager = replace(backend, compiled=False)
@@ -77,19 +87,23 @@ def list_checks(backend: Backend) -> Iterator[tuple[str, Check]]:
         for name, dtype in DTYPES.items():
             if dtype in (torch.float32, backend.dtype) or (dtype, backend.dtype) == (torch.float16, torch.bfloat16):
                 yield f"gradient in {name}", partial(correctness.check_gradient, Backend(device, dtype))
-        if backend.compiled:
-            yield "compiled gradient", partial(correctness.check_gradient, backend)
+        for name in [model] if model else ARCHITECTURES:
+            yield f"gradient of a layer of {name}", partial(correctness.check_preset_gradient, name, backend)
         for name in correctness.MAX_UPDATE_ERROR:
             yield f"{name} and the outer step", partial(correctness.check_optimizer, name, exact)
+        yield "orthogonalized outer step", partial(correctness.check_orthogonalization, exact)
         yield "offloading", partial(correctness.check_offloading, exact)
         yield "running out of memory", partial(correctness.check_out_of_memory, exact)
         yield "another program on the GPU", partial(correctness.check_yielding, exact)
-    yield "codec during training", partial(correctness.check_codec, eager)
+    for is_one_bit, codec in CODECS.items():
+        yield f"{codec} during training", partial(correctness.check_codec, is_one_bit, eager)
     yield "resuming from a checkpoint", partial(correctness.check_resuming, exact)
-    models = MODELS if is_gpu else (CPU_MODEL,)
-    for model in models:
-        yield f"sizes of {model} in the codec", partial(correctness.check_codec_sizes, model, exact)
-        yield f"training {model}", partial(speed.measure_training, model, backend)
+    defaults = MODELS if is_gpu else (CPU_MODEL,)
+    models = (model,) if model else defaults
+    for name in models:
+        for is_one_bit, codec in CODECS.items():
+            yield f"sizes of {name} in the {codec}", partial(correctness.check_codec_sizes, name, is_one_bit, exact)
+        yield f"training {name}", partial(speed.measure_training, name, backend)
     yield f"exchanges of {models[0]}", partial(speed.measure_exchanges, models[0], backend)
     pair = (eager, _choose_second(eager))
     yield f"swarm on {pair[0].device} and {pair[1].device}", partial(check_swarm, pair)

@@ -43,12 +43,13 @@ def measure_training(model: str, backend: Backend, folder: Path) -> Result:
             tokens_per_s = run.tokens_per_step / _seconds_per_call(peer.step, device)
             parameters = sum(each.numel() for each in peer.trainer.model.parameters())
             is_offloaded = any(peer.trainer.offload.values())
+            micro_batch = peer.trainer.gradients.micro_batch
             peer.replica.discard_weights()  # They need no checkpoint.
     except ConfigError as error:
         if "memory" not in str(error):
             raise
         return Result("skipped", str(error))
-    details = [f"{tokens_per_s:,.0f} tokens/s"]
+    details = [f"{tokens_per_s:,.0f} tokens/s", f"micro-batch {micro_batch}"]
     if device.type == "cuda":
         details.append(f"{size(torch.cuda.max_memory_allocated(device))} of GPU memory")
     details += ["with offloading"] * is_offloaded

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,8 +15,10 @@ import torch
 from peer.averaging.delta import Delta
 from peer.lm.benchmark.correctness import check_codec_sizes
 from peer.lm.benchmark.results import Result, compare, write_report
-from peer.lm.benchmark.runner import run_checks
+from peer.lm.benchmark.runner import ARCHITECTURES, run_checks
 from peer.lm.device import Backend
+from peer.lm.manifest import Manifest
+from peer.lm.models.configs import preset_names
 from tests.averaging.fault_scenario import crash
 from tests.support.process_swarm import run_peer
 
@@ -25,12 +28,22 @@ def test_a_value_passes_only_within_its_limit(value: float, status: str) -> None
     assert compare("error", value, 0.1).status == status
 
 
-def test_the_codec_is_verified_at_the_sizes_of_a_preset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    check = partial(check_codec_sizes, "gpt-nano", Backend(torch.device("cpu")), tmp_path)
+@pytest.mark.parametrize("is_one_bit", [False, True])
+def test_the_codec_is_verified_at_the_sizes_of_a_preset(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_one_bit: bool
+) -> None:
+    check = partial(check_codec_sizes, "gpt-nano", is_one_bit, Backend(torch.device("cpu")), tmp_path)
     assert check().status == "pass"
     add = Delta.add_
     monkeypatch.setattr(Delta, "add_", lambda delta, factor, weights: add(delta, 2 * factor, weights))
     assert check().status == "fail"
+
+
+def test_the_gradient_of_every_architecture_of_the_presets_is_checked() -> None:
+    def architectures(names: Iterable[str]) -> set[str]:
+        return {Manifest.preset(name).config["model_type"] for name in names}
+
+    assert architectures(ARCHITECTURES) == architectures(preset_names())
 
 
 def test_a_report_contains_no_path_address_or_key() -> None:
