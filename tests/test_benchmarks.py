@@ -141,17 +141,15 @@ def test_corrupted_input_is_refused_or_accepted() -> None:
 
 
 @pytest.mark.serial
+@pytest.mark.timeout(3000)
 @pytest.mark.parametrize("public_node", [(), ("--auxiliary",)], ids=["bootstrap", "auxiliary"])
-def test_a_short_rehearsal_ends_on_one_model_without_an_alarm(public_node: tuple[str, ...]) -> None:
+def test_a_rehearsal_beats_the_fastest_machine_and_raises_no_alarm(public_node: tuple[str, ...]) -> None:
+    """It has its full length, since a short run is spent on joining and faults, and only keeps up with one machine."""
     if missing := missing_requirement():
         pytest.skip(missing)
-    ended = run("rehearsal", "--peers", "9", "--minutes", "5", "--json", *public_node)
-    assert ended.stdout, ended.stderr
-    report = json.loads(ended.stdout)
-    # So short a run spends most of its time on joining, faults and the rollback, and only keeps up with one machine.
-    assert set(report["failures"]) <= {"the fastest machine alone is better"}, ended.stdout
-    swarm, alone = (float(row["result"]) for row in report["rows"] if row["what"].startswith("validation loss"))
-    assert swarm < 1.05 * alone
+    command = [sys.executable, str(ROOT / "benchmarks" / "rehearsal.py"), "--json", *public_node]
+    ended = subprocess.run(command, cwd="/", capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
 @pytest.mark.realtime

@@ -18,7 +18,6 @@ from peer.net.records.summary import StateSummary
 from peer.net.wire.peer_pb2 import DESCRIPTOR
 from peer.simulation.config import ALGORITHMS, SYNCHRONOUS, Graph, Grid
 from peer.simulation.network_model import Links
-from peer.simulation.results import Outcome
 from tests.support.markdown import ROOT, rows, section
 
 REASON_POSITIONS = {"Refusal": 0, "ProtocolError": 0, "mark_lost": 0, "Skip": 2}
@@ -155,8 +154,3 @@ def test_documented_links_file_and_grid_can_be_parsed(tmp_path: Path) -> None:
     (tmp_path / "grid.toml").write_text(example("lab.md", "Grids", "[[run]]"))
     grid = Grid.load(tmp_path / "grid.toml")
     assert (grid.seeds, len(grid.experiments)) == ((0, 1, 2), 3 * (1 + 4))
-
-
-def test_documented_results_match_the_simulator() -> None:
-    keys = {name for row in rows("lab.md", "Output") for name in names(row[0])}
-    assert keys == {field.name for field in fields(Outcome)}

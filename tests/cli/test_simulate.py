@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import signal
 from pathlib import Path
@@ -17,6 +18,7 @@ from peer.simulation import config, results
 from peer.simulation.plots import CHARTS
 from peer.simulation.results import FILE
 from tests.simulation.simulate_command import TEXT, TINY, files, simulate, start
+from tests.support.markdown import rows, section
 from tests.support.process_swarm import DEADLINE_S, Processes
 
 
@@ -54,6 +56,17 @@ def test_json_output_is_the_outcome_of_the_simulation(base: Path, first: Result)
     assert result.outcome.bytes_per_round == last.bytes / 3
 
 
+def test_the_results_file_has_the_documented_keys_and_units(base: Path, first: Result) -> None:
+    written = json.loads((base / "first" / FILE).read_text())
+    outcome = written["outcome"]
+    introduction = section("lab.md", "Output").partition("\n|")[0]
+    assert {f"`{key}`" for key in written} <= set(re.findall(r"`\w+`", introduction))
+    assert outcome.keys() == {key for row in rows("lab.md", "Output") for key in re.findall(r"`(\w+)`", row[0])}
+    assert outcome["tokens"] == 3 * 3 * 2 * 2 * 16  # peers, rounds, steps, sequences and their length
+    assert outcome["max_speedup"] == len(outcome["heldout_peers"]) == 3
+    assert outcome["heldout_average"] == pytest.approx(math.log(257), rel=0.2)  # nats, after hardly any training
+
+
 def test_the_results_have_the_settings_and_every_measurement(base: Path, first: Result) -> None:
     result = results.read(base / "first" / FILE)
     assert (result.settings["run"]["seed"], result.settings["peers"], result.settings["device"]) == (4, 3, "cpu")
@@ -73,6 +86,7 @@ def test_progress_goes_to_standard_error_and_the_table_to_standard_output(again:
     assert re.findall(r"^\| (\d) ", again.stdout, re.M) == ["0", "1", "2", "3"]
 
 
+@pytest.mark.slow
 def test_the_options_reach_the_experiment_and_the_default_folder_is_new(base: Path) -> None:
     (base / "links.toml").write_text("step_s = 2.0\n[[peers]]\nup_mbit = 1\n")
     (base / "simulate-peerloom-9").mkdir()

@@ -256,17 +256,17 @@ def silence_raises_an_alarm(history: History) -> Iterator[Case]:
     """A peer that has not exchanged for several rounds, although it can reach a training peer, says why."""
     limit_s = max(SILENT_S, SILENT_ROUNDS * history.plan.round_s)
     for life in history.lives:
-        breaks = [time_s for time_s, _ in (*life.logged("exchange"), *life.logged("alarm", what="no-exchanges"))]
-        for start_s in (*breaks, *(time_s for time_s, _ in life.logged("activity", phase="training"))):
-            yield None
+        exchanges = [time_s for time_s, _ in life.logged("exchange")]
+        alarms = [time_s for time_s, _ in life.logged("alarm", what="no-exchanges")]
+        for start_s in (*exchanges, *alarms, *(time_s for time_s, _ in life.logged("activity", phase="training"))):
             end_s = start_s + limit_s
-            if any(start_s < time_s <= end_s for time_s in breaks) or life.has_alarm_at(start_s):
+            if any(start_s < time_s <= end_s for time_s in exchanges):
                 continue
             training = [each for each in history.lives if each.phases_between(start_s, end_s) == {"training"}]
             contacts = [history.contact_s(life, each, start_s, end_s) for each in training if each is not life]
             if life in training and max(contacts, default=0.0) >= limit_s - 0.01:
-                yield f"{life.name} has neither exchanged nor raised an alarm from {start_s:.0f} s to {end_s:.0f} s"
-                break
+                has_alarm = life.has_alarm_at(start_s) or any(start_s < time_s <= end_s for time_s in alarms)
+                yield None if has_alarm else f"{life.name} has no exchange and no alarm from {start_s:.0f} s on"
 
 
 # ------------------------------------------------------------------ 4. nothing is left behind

@@ -1,4 +1,4 @@
-"""Bugs that the library once had. Each context manager puts one back, to show that the histories find it."""
+"""Bugs, most of which the library once had. Each context manager puts one in, to show that the histories find it."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, contextmanager
 from unittest.mock import patch
 
 from peer.net.records.fingerprint import Projection
+from peer.node import ending
 from peer.node.ending import Ending
 from peer.node.health import HealthMonitor
 from peer.node.node import Node
@@ -80,6 +81,13 @@ def verdict_from_one_slice() -> Iterator[None]:
 
 
 @contextmanager
+def no_final_averaging() -> Iterator[None]:
+    """A peer skips the final averaging, and keeps the weights of its last step."""
+    with patch.object(ending, "has_agreed", lambda *_: True):
+        yield
+
+
+@contextmanager
 def highest_round_wins() -> Iterator[None]:
     """A peer follows whoever reports the highest round, if that peer's model has a lower loss."""
     with patch.object(replacement, "is_plausible", lambda *_: True):
@@ -93,6 +101,12 @@ def unchecked_download() -> Iterator[None]:
         yield
 
 
-MUTATIONS: tuple[Mutation, ...] = (success_by_default, unseen_codec_error, outdated_snapshot, verdict_from_one_slice)
+MUTATIONS: tuple[Mutation, ...] = (
+    success_by_default,
+    unseen_codec_error,
+    outdated_snapshot,
+    verdict_from_one_slice,
+    no_final_averaging,
+)
 DISHONEST_MUTATIONS: tuple[Mutation, ...] = (highest_round_wins, unchecked_download)
 """These bugs need a dishonest peer."""
