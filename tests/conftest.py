@@ -7,9 +7,11 @@ any example may take a second on a busy machine.
 from __future__ import annotations
 
 import functools
+import gc
 import inspect
 import logging
 import os
+import re
 import signal
 from collections.abc import Generator, Iterator
 from contextlib import closing
@@ -29,6 +31,7 @@ SLOW_TIMEOUT_S = 1800
 REPEAT_ALARM_S = 5
 
 torch.set_num_threads(1)
+gc.set_threshold(20_000)  # The default makes the collector scan the objects of torch and transformers too often.
 # for subprocesses started by tests
 os.environ["OMP_NUM_THREADS"] = "1"
 if "TWIN_LOG" not in os.environ:  # otherwise they inherit the second device
@@ -95,12 +98,29 @@ LONGEST = (
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Add the implied markers, and run the slowest files first, so that all workers finish at about the same time."""
     for item in items:
-        for marker, implied in [("serial", "realtime"), ("realtime", "slow")]:
+        for marker, implied in [("serial", "realtime"), ("realtime", "slow"), ("long", "slow")]:
             if item.get_closest_marker(marker):
                 item.add_marker(implied)
         if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
     items.sort(key=lambda item: not any(name in str(item.path) for name in LONGEST))
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--expected-skips", metavar="REGEX", help="fail if a test is skipped for any other reason")
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Fail on unexpected skips, so that a missing tool or permission cannot turn CI green."""
+    expected = session.config.getoption("expected_skips")
+    reporter = session.config.pluginmanager.get_plugin("terminalreporter")
+    if expected is None or reporter is None:
+        return
+    for report in reporter.stats.get("skipped", []):
+        _, _, reason = report.longrepr
+        if not re.search(expected, reason):
+            reporter.write_line(f"\nUNEXPECTED SKIP {report.nodeid}: {reason}", red=True)
+            session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED
 
 
 @pytest.fixture

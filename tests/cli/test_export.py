@@ -125,7 +125,7 @@ def test_the_model_card_describes_the_run(home: Home, tmp_path: Path) -> None:
     assert all(fact in card.text for fact in (MANIFEST.run_id, "round 3", "moby-dick"))
 
 
-@pytest.mark.parametrize("own_text", [False, True])
+@pytest.mark.parametrize("own_text", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_the_card_has_the_measured_loss_and_warns_of_an_untrained_model(
     home: Home, tmp_path: Path, own_text: bool
 ) -> None:

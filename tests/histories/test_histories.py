@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import subprocess
 import sys
@@ -12,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.histories.faults import KINDS, LostDisk, Partition, RobustExport
+from peer.run.definition import Run
+from tests.histories.faults import KINDS, Error, LostDisk, Partition, RobustExport
 from tests.histories.generate import (
     FIRST_AUXILIARY_SEED,
     FIRST_DISHONEST_SEED,
@@ -20,47 +22,50 @@ from tests.histories.generate import (
     generate,
     generate_plain,
 )
+from tests.histories.intruder import Intrusion
 from tests.histories.invariants import INVARIANTS, Violation, check, find_applied
-from tests.histories.mutations import DISHONEST_MUTATIONS, MUTATIONS, Mutation
+from tests.histories.mutations import DISHONEST_MUTATIONS, MUTATIONS, Mutation, no_final_averaging, unseen_codec_error
 from tests.histories.run import run_history
 from tests.histories.timeline import digest
 
-FAST_SEEDS = range(36)
-SLOW_SEEDS = range(36, 300)
-DISHONEST_SEEDS = range(FIRST_DISHONEST_SEED, FIRST_DISHONEST_SEED + 36)
+FAST_SEEDS = [3, 8, 9, 10, 11, 16, 17, 22, 24, 29, 30, 36, 37, 45, 47, 100_002, 100_004, 300_004]
+"""Together, these have every kind of fault, two intruders and an auxiliary peer. Most end with peers that can agree."""
 
+HONEST_SEEDS = range(300)
+DISHONEST_SEEDS = range(FIRST_DISHONEST_SEED, FIRST_DISHONEST_SEED + 36)
 AUXILIARY_SEEDS = range(FIRST_AUXILIARY_SEED, FIRST_AUXILIARY_SEED + 40)
 
 LARGE_SEEDS = [FIRST_LARGE_SEED + each for each in (0, 4, 5, 2, 11)]
 """Two partitions, a rollback, intruders, and the loss of a third of the swarm."""
 
+SLOW_SEEDS = {*HONEST_SEEDS[:100], *DISHONEST_SEEDS[:18], *AUXILIARY_SEEDS[:20], *LARGE_SEEDS[1:3]}
+"""The seeds that CI runs for every change. It runs the others on its schedule."""
+
 PLAIN_SEEDS = [794, 850, 997, 1395, 1434, 1438, 1666, 1755, 2407, 3069, 3168, 3505, 3720, 4261]
 """Seeds of `generate_plain` that have found bugs that no earlier seed finds."""
 
 MIN_APPLIED = {
-    "reported_models_are_equal": 24,
+    "reported_models_are_equal": 13,
     "cut_off_peers_report_no_success": 0,
     "swarm_exports_are_honest": 2,
-    "auxiliaries_serve_the_final_model": 0,
-    "exports_match_their_donor": 12,
-    "trained_models_are_kept": 34,
-    "joiners_get_recent_models": 24,
-    "checkpoints_are_used": 10,
-    "optimizer_states_are_restored": 3,
-    "joiners_start_no_history": 12,
-    "every_peer_finishes": 36,
-    "remaining_peers_agree": 10,
-    "all_peers_agree_in_the_end": 24,
-    "peers_in_contact_converge": 4,
-    "silence_raises_an_alarm": 34,
-    "nothing_is_left_behind": 36,
-    "exceptions_are_expected": 36,
-    "exceptions_are_seen": 4,
-    "intruders_decide_nothing": 0,
+    "auxiliaries_serve_the_final_model": 1,
+    "exports_match_their_donor": 9,
+    "trained_models_are_kept": 17,
+    "joiners_get_recent_models": 12,
+    "checkpoints_are_used": 6,
+    "optimizer_states_are_restored": 2,
+    "joiners_start_no_history": 7,
+    "every_peer_finishes": 18,
+    "remaining_peers_agree": 11,
+    "all_peers_agree_in_the_end": 10,
+    "peers_in_contact_converge": 5,
+    "silence_raises_an_alarm": 0,
+    "nothing_is_left_behind": 18,
+    "exceptions_are_expected": 18,
+    "exceptions_are_seen": 2,
+    "intruders_decide_nothing": 2,
 }
-"""The number of fast seeds in which each invariant must have something to check. None of them has an intruder
-or an auxiliary peer.
-"""
+"""The number of fast seeds in which each invariant must have something to check. A 0 has a scripted history below."""
 
 
 @cache
@@ -69,14 +74,17 @@ def examine(seed: int) -> tuple[list[Violation], set[str]]:
     return check(history), find_applied(history)
 
 
+def tier(seed: int) -> list[pytest.MarkDecorator]:
+    if seed in FAST_SEEDS:
+        return []
+    return [pytest.mark.slow if seed in SLOW_SEEDS else pytest.mark.long]
+
+
 @pytest.mark.parametrize(
     "seed",
     [
-        *FAST_SEEDS,
-        *(
-            pytest.param(seed, marks=pytest.mark.slow)
-            for seed in (*LARGE_SEEDS, *SLOW_SEEDS, *DISHONEST_SEEDS, *AUXILIARY_SEEDS)
-        ),
+        pytest.param(each, marks=tier(each))
+        for each in (*LARGE_SEEDS, *HONEST_SEEDS, *DISHONEST_SEEDS, *AUXILIARY_SEEDS)
     ],
 )
 def test_the_invariants_hold(seed: int) -> None:
@@ -93,7 +101,6 @@ def test_the_invariants_hold_in_histories_that_once_failed(seed: int) -> None:
     assert not violations, f"seed {seed} has failed; replay it with: python -m tests.histories {seed} --plain"
 
 
-@pytest.mark.slow
 def test_the_invariants_hold_if_a_partition_outlasts_the_run() -> None:
     plan = generate(5)
     peers = tuple(replace(each, start_s=0.0, max_steps=None, serve=False) for each in plan.peers)
@@ -102,16 +109,32 @@ def test_the_invariants_hold_if_a_partition_outlasts_the_run() -> None:
     assert [each.is_one_model for each in history.lives[:3]] == [each.peer == 0 for each in history.lives[:3]]
 
 
+def test_a_lasting_silence_has_an_alarm_and_the_lack_of_one_is_noticed() -> None:
+    plan = generate(8)
+    peers = tuple(replace(each, start_s=0.0, step_s=5.0, max_steps=None, serve=False) for each in plan.peers[:2])
+    run = Run("history", rounds=9, round_seconds=10.0)
+    plan = replace(plan, run=run, round_s=10.0, peers=peers, faults=(Error(1, 5.0, math.inf, "fft-memory"),))
+    history = run_history(plan)
+    assert not check(history) and "silence_raises_an_alarm" in find_applied(history)
+    with unseen_codec_error():
+        assert {each.invariant for each in check(run_history(plan))} == {"silence_raises_an_alarm"}
+
+
+def test_peers_that_stay_but_do_not_agree_are_noticed() -> None:
+    with no_final_averaging():
+        assert "remaining_peers_agree" in {each.invariant for each in check(run_history(generate(37)))}
+
+
 def test_each_invariant_applies_often_enough() -> None:
     applied = Counter(name for seed in FAST_SEEDS for name in examine(seed)[1])
     names = [each.__name__ for each in INVARIANTS]
     assert {name: applied[name] for name in names if applied[name] < MIN_APPLIED[name]} == {}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("mutation", MUTATIONS + DISHONEST_MUTATIONS, ids=lambda mutation: mutation.__name__)
 def test_the_ordinary_seeds_find_a_bug_that_is_put_back(mutation: Mutation) -> None:
-    seeds = DISHONEST_SEEDS if mutation in DISHONEST_MUTATIONS else (*FAST_SEEDS, *SLOW_SEEDS)
+    seeds = DISHONEST_SEEDS if mutation in DISHONEST_MUTATIONS else HONEST_SEEDS
     with mutation():
         seed = next((seed for seed in seeds if check(run_history(generate(seed)))), None)
     assert seed is not None
@@ -119,7 +142,8 @@ def test_the_ordinary_seeds_find_a_bug_that_is_put_back(mutation: Mutation) -> N
 
 
 def test_the_fast_seeds_cover_every_kind_of_fault() -> None:
-    assert {type(fault) for seed in FAST_SEEDS for fault in generate(seed).faults} == {*KINDS, LostDisk, RobustExport}
+    kinds = {type(fault) for seed in FAST_SEEDS for fault in generate(seed).faults}
+    assert kinds == {*KINDS, LostDisk, RobustExport, Intrusion}
 
 
 @pytest.mark.slow

@@ -23,7 +23,6 @@ from tests.support.messages import collect_messages
 from tests.support.tiny_llama import save_tiny_llama
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.filterwarnings(r"ignore:::(pytorch_)?lightning"),  # mostly tips, such as using more workers
     pytest.mark.filterwarnings(r"ignore:::(trl|peft|datasets|dill)"),
 ]
@@ -96,6 +95,7 @@ def fit(package: str, swarm: peer.Swarm | None, **settings: Any) -> Any:
     return module
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("package", "settings"),
     [
@@ -118,6 +118,7 @@ def test_lightning_trains_as_it_does_without_a_swarm(tmp_path: Path, package: st
     assert values(records, "validation", "loss")[-1] == pytest.approx(loss, abs=0.02)
 
 
+@pytest.mark.slow
 def test_lightning_resumes_in_the_middle_of_its_schedule_and_restores_a_finished_run(tmp_path: Path) -> None:
     expected = fit("lightning.pytorch", None).state_dict()
     fit("lightning.pytorch", make_swarm(tmp_path, [], rounds=2))
@@ -127,6 +128,7 @@ def test_lightning_resumes_in_the_middle_of_its_schedule_and_restores_a_finished
         assert len(module.norms) == steps
 
 
+@pytest.mark.slow
 def test_an_interrupted_lightning_trainer_is_restored_and_resumes(tmp_path: Path) -> None:
     from lightning.pytorch.callbacks import LambdaCallback
 
@@ -146,6 +148,7 @@ def test_an_interrupted_lightning_trainer_is_restored_and_resumes(tmp_path: Path
     assert_close(module.state_dict(), fit("lightning.pytorch", None).state_dict())
 
 
+@pytest.mark.slow
 def test_lightning_callbacks_cannot_replace_the_final_model_silently(tmp_path: Path) -> None:
     from lightning.pytorch.callbacks import LambdaCallback, StochasticWeightAveraging, WeightAveraging
 
@@ -180,7 +183,7 @@ def make_trainer(folder: Path, kind: str = "", **settings: Any) -> Any:
     return getattr(transformers, f"{kind}Trainer")(model, arguments, train_dataset=rows, eval_dataset=rows)
 
 
-@pytest.mark.parametrize("kind", ["", "Seq2Seq"])
+@pytest.mark.parametrize("kind", ["", pytest.param("Seq2Seq", marks=pytest.mark.slow)])
 def test_transformers_trains_with_a_restart_as_it_does_without_a_swarm(tmp_path: Path, kind: str) -> None:
     plain = make_trainer(tmp_path / "plain", kind)
     plain.train()
@@ -196,6 +199,7 @@ def test_transformers_trains_with_a_restart_as_it_does_without_a_swarm(tmp_path:
     assert values(records, "validation", "loss")[-1] == pytest.approx(plain.evaluate()["eval_loss"], rel=1e-3)
 
 
+@pytest.mark.slow
 def test_a_connected_trainer_does_not_fill_the_disk(tmp_path: Path) -> None:
     trainer = make_trainer(tmp_path, save_steps=1)
     peer.integrations.connect(trainer, make_swarm(tmp_path / "home", []))
@@ -203,12 +207,14 @@ def test_a_connected_trainer_does_not_fill_the_disk(tmp_path: Path) -> None:
     assert {path.name for path in tmp_path.glob("output/checkpoint-*")} == {f"checkpoint-{STEPS - n}" for n in (0, 1)}
 
 
+@pytest.mark.slow
 def test_a_setting_that_would_give_each_peer_its_own_model_is_refused(tmp_path: Path) -> None:
     trainer = make_trainer(tmp_path, load_best_model_at_end=True, eval_strategy="steps", eval_steps=500)
     with pytest.raises(peer.PeerError, match="load_best_model_at_end"):
         peer.integrations.connect(trainer, make_swarm(tmp_path / "home", []))
 
 
+@pytest.mark.slow
 def test_a_transformers_callback_cannot_replace_the_final_model_silently(tmp_path: Path) -> None:
     from transformers import TrainerCallback
 
@@ -220,6 +226,7 @@ def test_a_transformers_callback_cannot_replace_the_final_model_silently(tmp_pat
         trainer.train()
 
 
+@pytest.mark.slow
 def test_trl_with_a_peft_config_trains_and_saves_only_the_adapters_of_a_bfloat16_base(tmp_path: Path) -> None:
     from datasets import Dataset
     from peft import LoraConfig
@@ -242,6 +249,7 @@ def test_trl_with_a_peft_config_trains_and_saves_only_the_adapters_of_a_bfloat16
     assert not [each for each in messages if "started over" in each]
 
 
+@pytest.mark.slow
 def test_an_interrupted_trainer_is_restored_and_resumes_with_the_same_or_a_new_swarm(tmp_path: Path) -> None:
     from transformers import TrainerCallback
 
@@ -300,6 +308,7 @@ def make_trl_trainer(kind: str, folder: Path, seen: list[Any]) -> Any:
     return trainer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["SFT", "DPO", "Reward", "GRPO", "RLOO"])
 def test_each_trainer_of_trl_has_its_own_data_order_its_validation_and_its_true_work(tmp_path: Path, kind: str) -> None:
     orders: dict[str, list[Any]] = {"ann": [], "ben": []}
@@ -318,6 +327,7 @@ def test_each_trainer_of_trl_has_its_own_data_order_its_validation_and_its_true_
         assert values(records, "validation", "loss")[-1] == pytest.approx(trainer.evaluate()["eval_loss"], rel=1e-2)
 
 
+@pytest.mark.slow
 def test_a_generating_trainer_counts_the_tokens_that_it_has_generated(tmp_path: Path) -> None:
     records = list[Any]()
     network = MemoryNetwork(MemoryHub(), "ann")
@@ -330,6 +340,7 @@ def test_a_generating_trainer_counts_the_tokens_that_it_has_generated(tmp_path: 
     )
 
 
+@pytest.mark.slow
 def test_any_other_trainer_of_trl_is_refused_by_name(tmp_path: Path) -> None:
     from trl import DistillationTrainer
 

@@ -60,7 +60,10 @@ def ignore_deltas(script: Script) -> None:
 # ---------------------------------------------------------------- pauses
 
 
-@pytest.mark.parametrize(("steps", "until_round"), [(0, 9), (0, 16), (20, 11), (20, 16)])
+@pytest.mark.parametrize(
+    ("steps", "until_round"),
+    [pytest.param(0, 9, marks=pytest.mark.slow), (0, 16), pytest.param(20, 11, marks=pytest.mark.slow), (20, 16)],
+)
 async def test_a_script_that_stalls_ends_on_the_model_of_the_swarm(
     tmp_path: Path, steps: int, until_round: int
 ) -> None:
@@ -108,9 +111,8 @@ async def test_a_peer_that_has_missed_the_end_gets_the_model_once_it_is_served(
     await assert_one_model(ann, ben)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("run", [RUN, NON_IID], ids=["iid", "non-iid"])
-@pytest.mark.parametrize("paused_round", [3, 14])
+@pytest.mark.parametrize("run", [RUN, pytest.param(NON_IID, marks=pytest.mark.slow)], ids=["iid", "non-iid"])
+@pytest.mark.parametrize("paused_round", [3, pytest.param(14, marks=pytest.mark.slow)])
 async def test_a_peer_that_is_paused_over_the_end_takes_the_served_model(
     tmp_path: Path, run: peer.Run, paused_round: int
 ) -> None:
@@ -203,8 +205,10 @@ async def test_those_who_stay_succeed_if_most_peers_vanish(tmp_path: Path, round
     assert sum("absent: 3 peers (cat, dan, eve)" in each for each in messages) == 2
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("cut_off", ["dan", "cat dan", "ben cat dan"])
+@pytest.mark.parametrize(
+    "cut_off",
+    ["dan", pytest.param("cat dan", marks=pytest.mark.slow), pytest.param("ben cat dan", marks=pytest.mark.slow)],
+)
 async def test_only_the_side_of_the_public_node_succeeds_in_a_partition(tmp_path: Path, cut_off: str) -> None:
     swarm, scripts = start(tmp_path, "ann ben cat dan", replace(RUN, rounds=6))
     await scripts[0].reach(3)

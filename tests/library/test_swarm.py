@@ -98,6 +98,7 @@ async def test_peers_with_different_initial_weights_converge(tmp_path: Path, lea
     assert (one - other).norm() < 0.2 * one.norm()  # 1.4 for independent models
 
 
+@pytest.mark.slow
 def test_import_has_no_side_effects_and_loads_no_language_model_code() -> None:
     script = """
 import logging, os, signal, sys, threading, warnings

@@ -99,7 +99,6 @@ async def test_one_forwarded_port_is_enough_for_direct_exchanges(start: StartNet
     assert ann.reachability.route == "direct" and "port 1 is open too" in ann.reachability.detail
 
 
-@pytest.mark.slow
 async def test_a_peer_that_has_dropped_the_only_server_reconnects(start: StartNetwork) -> None:
     public, ann = await start(), await start(announce=CLOSED)
     node = ann._dht._node

@@ -184,7 +184,6 @@ def test_members_stop_following_one_that_sends_harmful_weights(tmp_path: Path) -
     play(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_it_goes_on_serving_the_members_that_stay(tmp_path: Path) -> None:
     async def scenario(swarm: AuxiliarySwarm) -> None:
         members = swarm.start_members(5)
@@ -230,16 +229,21 @@ def test_it_cannot_hold_a_lone_member_back_by_overstating_its_weight(tmp_path: P
     play(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_it_takes_on_no_more_than_its_cpu_allows(tmp_path: Path) -> None:
-    async def scenario(swarm: AuxiliarySwarm) -> None:
-        members = swarm.start_members(3)
-        swarm.start_server(max_jobs=0)
-        await asyncio.sleep(80)
-        assert not swarm.exchanges(SERVER)
-        used = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, since_s=30))
-        assert 8 * used / 50 > 0.85 * len(members) * swarm.upload
+    async def count_open(swarm: AuxiliarySwarm, max_jobs: float) -> float:
+        """Return the mean number of open exchanges of a server whose jobs take seconds."""
+        members = swarm.start_members(4)
+        swarm.start_server(max_jobs=max_jobs)
+        await asyncio.sleep(15)
+        swarm.peers[SERVER].process.max_job_s = 6.0
+        await asyncio.sleep(60)
+        used = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, since_s=25))
+        assert 8 * used / 50 > 0.85 * len(members) * swarm.upload  # What it declines goes to the neighbors.
+        return float(sum(each["seconds"] for each in swarm.exchanges(SERVER, since_s=25)) / 50)
 
-    play(tmp_path, scenario)
+    limited, unlimited = (play(tmp_path / str(each), partial(count_open, max_jobs=each)) for each in (2, 1000))
+    assert 2 < limited < 0.6 * unlimited  # An open exchange may also be waiting for the network.
 
 
 def test_it_pauses_at_its_quota(tmp_path: Path) -> None:
@@ -270,7 +274,7 @@ def test_it_serves_the_final_adapter_of_a_run_whose_base_model_it_lacks(tmp_path
     play(tmp_path, scenario, run=replace(RUN, rounds=3), sweep_s=4.0)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_128_peers_have_many_exchanges_open_without_overshooting(tmp_path: Path) -> None:
     async def scenario(swarm: AuxiliarySwarm) -> None:
         members = swarm.start_members(128)

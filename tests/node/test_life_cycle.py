@@ -276,7 +276,10 @@ async def test_a_network_error_ends_the_peer_in_any_phase(tmp_path: Path, phase:
 
 @pytest.mark.parametrize(
     ("error", "is_unexpected"),
-    [(Injected("in the codec"), True), (RuntimeError("cuFFT error: CUFFT_INTERNAL_ERROR"), False)],
+    [
+        (Injected("in the codec"), True),
+        pytest.param(RuntimeError("cuFFT error: CUFFT_INTERNAL_ERROR"), False, marks=pytest.mark.slow),
+    ],
 )
 async def test_a_peer_says_why_its_exchanges_fail_and_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception, is_unexpected: bool

@@ -53,7 +53,9 @@ async def start_donor(swarm: MemorySwarm, state: State) -> FakeDonor:
     return donor
 
 
-@pytest.mark.parametrize("round", [40, 26], ids=["far ahead", "at the same round"])
+@pytest.mark.parametrize(
+    "round", [40, pytest.param(26, marks=pytest.mark.slow)], ids=["far ahead", "at the same round"]
+)
 async def test_joiner_that_trained_alone_adopts_the_model_of_returning_peers(swarm: MemorySwarm, round: int) -> None:
     await swarm.join("ann", rounds=25)
     await swarm.join("new", rounds=1)
@@ -222,7 +224,6 @@ async def test_late_joiner_learns_from_a_serving_peer_that_the_run_is_finished(s
     assert all(weight.equal(final.weights[name]) for name, weight in saved_state(swarm, "cat").weights.items())
 
 
-@pytest.mark.slow
 async def test_a_rollback_reaches_a_training_peer_and_one_that_was_offline(swarm: MemorySwarm) -> None:
     home = Home(swarm.folder / "ann")
     run = swarm.run = organizer.create_run(RUN, home.path)

@@ -18,6 +18,7 @@ QWEN = Manifest.preset("gpt-10m").config | SIZES | HEADS | {"bos_token_id": 0, "
 DYNAMIC_ROPE = QWEN | {"rope_parameters": {"rope_type": "dynamic", "factor": 2.0, "rope_theta": 1e4}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "peers", "is_traced"),
     [(QWEN, 1, True), (QWEN, 3, True), (tiny_run().config, 2, True), (DYNAMIC_ROPE, 1, False)],

@@ -61,6 +61,7 @@ AWKWARD = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("series", [{"lost": AWKWARD["lost"]}, {"alone": AWKWARD["alone"]}, AWKWARD])
 def test_the_charts_are_png_files_without_a_warning(series: dict[str, list[Point]], tmp_path: Path) -> None:
     draw(series, tmp_path)

@@ -34,6 +34,7 @@ def outcome_of(experiment: Experiment) -> Outcome:
         return simulation.run(lambda _: None).outcome
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_every_algorithm_trains(algorithm: str) -> None:
     outer = SynchronousConfig(density=0.5) if algorithm == "sparseloco" else None

@@ -42,8 +42,7 @@ def test_no_claim_moves_a_peer_beyond_its_partner(own: float, claim: float) -> N
     assert 0 < ExchangeConfig(max_speed=25).cap_weight(claim) <= 5
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("equal_weights", [False, True])
+@pytest.mark.parametrize("equal_weights", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_late_lossy_and_concurrent_exchanges_preserve_the_weighted_mean(
     equal_weights: bool, make_swarm: MakeSwarm
 ) -> None:
@@ -119,6 +118,7 @@ def test_the_rule_is_plain_training_alone_and_raises_the_rate_in_a_swarm(make_sw
     assert alone.peers[0].replica.outer.lr_scale == 1 < swarm.peers[0].replica.outer.lr_scale <= 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("link", "alarms"), [(Link(), set()), (Link(step_s=110), {"slow-device"}), (Link(up_mbit=1e-3), {"slow-upload"})]
 )

@@ -57,7 +57,7 @@ def test_an_auxiliary_peer_has_a_model_as_good_as_that_of_a_lone_member() -> Non
     ("sleepers", "departure", "workers", "has_auxiliary"),
     [
         pytest.param(2, "suspend", 1, True, id="two laptops wake together"),
-        pytest.param(12, "pause", 2, True, id="twelve resume after the night shift has left", marks=pytest.mark.slow),
+        pytest.param(12, "pause", 2, True, id="twelve resume after the night shift has left"),
         pytest.param(27, "pause", 3, False, id="three of thirty train through the night", marks=pytest.mark.slow),
     ],
 )

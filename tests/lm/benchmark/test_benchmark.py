@@ -54,6 +54,7 @@ def test_a_report_contains_no_path_address_or_key() -> None:
     assert "1 FAILED" in report and "1,000 tokens/s, 40% of FLOP/s" in report
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(torch.cuda.is_available(), reason="needs a machine without a GPU")
 def test_a_cpu_cannot_pass_as_a_gpu() -> None:
     assert "--device cpu" in run_peer("benchmark", status=1).stderr

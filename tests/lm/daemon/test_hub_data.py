@@ -92,6 +92,7 @@ def test_long_rate_limit_is_waited_out_instead_of_starting_a_demo(
     assert start(tmp_path / "home", model="gpt-125m")[1].name == "gpt-125m"
 
 
+@pytest.mark.slow
 def test_five_minutes_of_a_fast_gpu_take_few_requests_and_count_against_the_limits(hub: FakeHub) -> None:
     tokens, limits, waits = 150_000 * 300, RateLimits(max_download=8), list[float]()
     with huggingface.client.metered(lambda size_bytes: limits.throttle_download(size_bytes, waits.append)):

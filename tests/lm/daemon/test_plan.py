@@ -15,6 +15,7 @@ from peer.system.home import Home
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 
 
+@pytest.mark.slow
 @pytest.mark.virtual
 async def test_the_log_and_the_status_show_a_forecast_once_there_are_partners(tmp_path: Path) -> None:
     def forecasts() -> list[str]:

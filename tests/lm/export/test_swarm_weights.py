@@ -369,7 +369,7 @@ async def test_an_honest_swarm_is_exported_from_at_most_five_peers(peers: int, d
     assert len(found.peers) == downloads and found.vote and found.vote.is_majority
 
 
-@pytest.mark.parametrize("peers", [8, 20])
+@pytest.mark.parametrize("peers", [8, pytest.param(20, marks=pytest.mark.slow)])
 async def test_two_colluders_never_supply_the_model(peers: int) -> None:
     hub = MemoryHub()
     crafted = with_noise(trained(), 5e-3, 99)

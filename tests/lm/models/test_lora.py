@@ -111,8 +111,10 @@ def test_single_peer_matches_a_plain_peft_loop(
         assert peer.train().rounds[-1]["loss"] == pytest.approx(loss.item(), rel=tolerance)
 
 
-@pytest.mark.parametrize("in_4bit", [False, True], ids=["lora", "qlora"])
-@pytest.mark.parametrize("kind", ["llama", "gpt2", pytest.param("mixtral", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("in_4bit", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["lora", "qlora"])
+@pytest.mark.parametrize(
+    "kind", ["llama", pytest.param("gpt2", marks=pytest.mark.slow), pytest.param("mixtral", marks=pytest.mark.slow)]
+)
 def test_exported_adapters_and_merged_models_have_the_trained_logits(kind: str, in_4bit: bool) -> None:
     run, home, tokens = lora_run(tiny(), kind, in_4bit), Home("home"), torch.arange(12)[None]
     peer = local_peer(run).train(3)
@@ -129,6 +131,7 @@ def test_exported_adapters_and_merged_models_have_the_trained_logits(kind: str, 
     assert Manifest.from_weights(Path("merged")).lora is None
 
 
+@pytest.mark.slow
 def test_an_exported_adapter_is_trained_further_from_its_own_weights() -> None:
     run, home = lora_run(tiny()), Home("home")
     peer = local_peer(run).train(3)
