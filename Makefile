@@ -23,12 +23,14 @@ VENV := .venv
 BIN := $(VENV)/bin
 ARGS ?=
 
-PYTEST := $(BIN)/pytest --no-loadscope-reorder
+# If EXPECTED_SKIPS is set to a regular expression, a test that is skipped for any other reason fails the run.
+PYTEST := $(BIN)/pytest --no-loadscope-reorder -rfEs $(if $(EXPECTED_SKIPS),--expected-skips='$(EXPECTED_SKIPS)')
 
 # The oldest protoc that pyproject.toml supports. Newer runtimes accept its output, but not vice versa.
 PROTOC := grpcio-tools==1.70.0 setuptools<81
 
-.PHONY: swarm install test test-fast test-all lint site docs wire lock clean
+.PHONY: swarm install test test-all lint site docs wire lock clean
+.PHONY: test-fast test-slow test-daemons test-portable test-all-virtual test-all-realtime test-all-serial
 
 swarm: $(VENV)/installed
 	@$(BIN)/peer swarm $(ARGS)
@@ -38,13 +40,36 @@ install: $(VENV)/installed
 test: $(VENV)/installed-dev
 	@$(MAKE) --no-print-directory -j 2 lint test-fast
 
+# The third worker computes while the others wait for sockets and disks.
 test-fast: $(VENV)/installed-dev
-	$(PYTEST) -n 2 --dist loadscope -m 'not slow'
+	$(PYTEST) -n 3 --dist loadscope -m 'not slow'
+
+test-slow: $(VENV)/installed-dev
+	$(PYTEST) -n 2 --dist worksteal -m 'slow and not long and not realtime'
+
+# The real-time tests that finish reliably on two cores: daemons, NAT traversal and the dashboard.
+test-daemons: $(VENV)/installed-dev
+	$(PYTEST) -n 2 --dist loadgroup -m realtime -v \
+		tests/lm/daemon/test_running_swarm.py tests/lm/daemon/test_processes.py tests/lm/daemon/test_nat_traversal.py \
+		tests/lm/daemon/test_auxiliary_daemon.py tests/monitoring/dashboard
+
+# Fast tests that need nothing of Linux: the arithmetic, checkpoints, TLS and gRPC, and whole peers of the library.
+test-portable: $(VENV)/installed-dev
+	$(PYTEST) -n 2 --dist loadscope -m 'not slow' tests/averaging/test_codec.py tests/replica/test_outer.py \
+		tests/replica/checkpoints/test_checkpoint.py tests/replica/checkpoints/test_staging.py tests/run \
+		tests/membership tests/net/test_tls.py tests/net/test_wire.py tests/library/test_swarm.py
 
 # Real daemons keep training while a test waits for them, so they would slow down the tests that only compute.
 test-all: lint
+	@$(MAKE) --no-print-directory -j 1 test-all-virtual test-all-realtime test-all-serial
+
+test-all-virtual: $(VENV)/installed-dev
 	$(PYTEST) -n 2 --dist worksteal -m 'not realtime' --hypothesis-profile=full
+
+test-all-realtime: $(VENV)/installed-dev
 	$(PYTEST) -n 4 --dist loadgroup -m 'realtime and not serial'
+
+test-all-serial: $(VENV)/installed-dev
 	$(PYTEST) -m serial
 
 lint: $(VENV)/installed-dev
