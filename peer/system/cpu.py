@@ -1,7 +1,8 @@
 """Thread, priority and memory allocator settings for training on the CPU.
 
 Torch keeps a thread count for each Python thread. Training uses all cores, and all other threads use a single core.
-Otherwise, multiple thread pools would compete for the same cores and run many times slower.
+Otherwise, multiple thread pools would compete for the same cores and run many times slower. For the same reason, peers
+on one machine divide its cores among themselves (see `CoreShare`).
 
 A training step on a CPU allocates and frees gigabytes of memory. By default, glibc returns large allocations to the
 kernel, which must zero the pages again in the next step. Zeroing these pages accounts for a third of the step time. To
@@ -13,12 +14,20 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import fcntl
+import itertools
 import os
 import sys
+import tempfile
 import threading
+import zlib
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import cache
+from pathlib import Path
 from typing import Any
+
+from peer.system.subprocesses import core_count
 
 NICE_LEVEL = 10
 """Niceness (`nice` value) of the CPU training threads."""
@@ -40,6 +49,71 @@ def use_one_executor_thread(loop: asyncio.AbstractEventLoop) -> None:
 
     pool = ThreadPoolExecutor(thread_name_prefix="background", initializer=torch.set_num_threads, initargs=(1,))
     loop.set_default_executor(pool)
+
+
+# ---------------------------------------------------------------- several peers on one machine
+
+
+class CoreShare:
+    """One peer's share of the cores, among the peers that one user runs on the same cores.
+
+    Each peer that is training locks a numbered file in the temporary folder. The kernel releases the lock if the peer
+    is killed. If that folder cannot be used, the peer assumes that it is alone.
+
+    Args:
+        cores: Number of cores to divide. Defaults to all that this process may use.
+    """
+
+    def __init__(self, cores: int | None = None) -> None:
+        self._cores = cores or core_count()
+        self._claim: tuple[Path, int] | None = None
+
+    def claim(self) -> None:
+        """Make the other peers leave a share to this one, until `release` is called."""
+        if self._claim is not None:
+            return
+        affinity = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []
+        with suppress(OSError):
+            folder = Path(tempfile.gettempdir(), f"peerloom-cores-{os.getuid()}-{zlib.crc32(str(affinity).encode()):x}")
+            folder.mkdir(mode=0o700, exist_ok=True)
+            for path in (folder / str(number) for number in itertools.count()):
+                if (file := _try_lock(path, fcntl.LOCK_EX)) is not None:
+                    self._claim = path, file
+                    return
+
+    def release(self) -> None:
+        """Leave all cores to the other peers."""
+        if self._claim is not None:
+            os.close(self._claim[1])
+            self._claim = None
+
+    def count_cores(self) -> int:
+        """Return the number of cores that this peer may use now, which is at least 1. Any thread may call this."""
+        if (claim := self._claim) is None:
+            return self._cores
+        own = claim[0]
+        others = []
+        with suppress(OSError):
+            for path in set(own.parent.iterdir()) - {own}:
+                if (file := _try_lock(path, fcntl.LOCK_SH)) is None:
+                    others.append(path)
+                else:
+                    os.close(file)
+        share, spare = divmod(self._cores, 1 + len(others))
+        return max(1, share + (sum(path < own for path in others) < spare))
+
+
+def _try_lock(path: Path, mode: int) -> int | None:
+    """Return a descriptor that holds a lock on a file, or None if another one prevents that."""
+    file = os.open(path, os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
+    try:
+        fcntl.flock(file, mode | fcntl.LOCK_NB)
+    except OSError as error:
+        os.close(file)
+        if not isinstance(error, BlockingIOError):
+            raise
+        return None
+    return file
 
 
 # ---------------------------------------------------------------- glibc's allocator

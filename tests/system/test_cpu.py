@@ -7,14 +7,18 @@ import os
 import posix
 import re
 import sys
+import tempfile
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 import torch
 
-from peer.system.cpu import lower_priority, use_one_executor_thread
+from peer.system.cpu import CoreShare, lower_priority, use_one_executor_thread
+from peer.system.home import Home
 from peer.system.runtime import run_in_thread
+from tests.support.memory_swarm import MemorySwarm, tiny_run
 
 
 def torch_threads() -> tuple[int, int]:
@@ -60,3 +64,60 @@ async def test_only_the_calling_threads_priority_is_lowered_and_never_raised(mon
     before = os.getpriority(os.PRIO_PROCESS, threading.get_native_id())
     assert await run_in_thread("training", priorities) == [10, 15]
     assert os.getpriority(os.PRIO_PROCESS, threading.get_native_id()) == before
+
+
+@pytest.fixture
+def own_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide the peers of concurrent tests."""
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+
+
+@pytest.mark.usefixtures("own_machine")
+@pytest.mark.parametrize("cores", [1, 2, 7])
+def test_peers_that_come_and_go_divide_all_cores_evenly(cores: int) -> None:
+    peers = [CoreShare(cores) for _ in range(4)]
+    training = set[CoreShare]()
+    for peer in (peers[index] for index in (0, 1, 2, 3, 0, 2, 0, 1, 3)):
+        training ^= {peer}
+        (peer.claim if peer in training else peer.release)()
+        shares = [each.count_cores() for each in training]
+        assert sum(shares) == max(cores, len(training)) and 1 <= min(shares) >= max(shares) - 1
+    peers[0].release()
+
+
+def test_a_peer_without_a_temporary_folder_uses_all_cores(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", os.devnull)
+    peer = CoreShare(4)
+    peer.claim()
+    assert peer.count_cores() == 4
+
+
+@pytest.mark.virtual
+@pytest.mark.usefixtures("own_machine")
+async def test_a_daemon_adapts_its_threads_and_leaves_the_cores_to_others_while_it_is_paused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    threads = [4]  # Torch is not really given more threads than a test may use.
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(4)), raising=False)
+    monkeypatch.setattr(torch, "get_num_threads", lambda: threads[-1])
+    swarm = MemorySwarm(tmp_path, tiny_run(rounds=1000))
+    swarm.join("ann", device="cpu")
+    await swarm.train(1, "ann")
+    monkeypatch.setattr(torch, "set_num_threads", threads.append)
+    other = CoreShare()
+    other.claim()
+    await swarm.train(1, "ann")
+    assert threads[-1] == other.count_cores() == 2
+    other.release()
+    await swarm.train(1, "ann")
+    assert threads == [4, 2, 4]
+    other.claim()
+    Home(tmp_path / "ann").pause()
+    await swarm.until(lambda: swarm.events("ann", "pause"))
+    assert other.count_cores() == 4
+    Home(tmp_path / "ann").resume()
+    await swarm.train(1, "ann")
+    assert other.count_cores() == 2
+    await swarm.stop()
+    assert other.count_cores() == 4
+    other.release()

@@ -10,6 +10,8 @@ from contextlib import closing, nullcontext
 from copy import copy
 from typing import Any
 
+import torch
+
 from peer import Optimizer
 from peer.errors import Unreachable
 from peer.events import EventRecord, Stop
@@ -29,13 +31,14 @@ from peer.monitoring.status import Status, update
 from peer.node.download_limits import DownloadLimits
 from peer.replica.checkpoints import checkpoint_list
 from peer.swarm import AsyncSwarm
-from peer.system.cpu import lower_priority
+from peer.system.cpu import CoreShare, lower_priority
 from peer.system.files import raise_file_limit
 from peer.system.home import Home
 from peer.system.progress import activity
 from peer.system.runtime import run_in_thread
 from peer.system.signals import on_shutdown_signal
 from peer.system.subprocesses import running_peer
+from peer.system.units import counted
 
 STEP_GRACE_S = 1.0
 """Time, in seconds, to wait for the training thread at shutdown.
@@ -74,6 +77,7 @@ class Daemon:
         self._workers = workers
         self._on_event = on_event
         self._status = Status()
+        self._cores = CoreShare()
         self.swarm = AsyncSwarm(run, home, organize=False, config=config, on_event=self._record_event, **options)
         self.trainer: Trainer | None = None
         self._is_stopping = self._is_interrupted = False
@@ -117,6 +121,11 @@ class Daemon:
 
     def _record_event(self, record: EventRecord) -> None:
         self._status = update(copy(self._status), record)  # The training thread may be reading the previous status.
+        is_training = self._status.phase == "training" and self._status.started and not self._status.stopped
+        if is_training and self._status.device == "cpu":
+            self._cores.claim()
+        else:
+            self._cores.release()
         if self._on_event is not None:
             self._on_event(record)
 
@@ -145,6 +154,7 @@ class Daemon:
                 return
             optimizer.register_state("data", trainer)
             reporter = ProgressReporter(self._config, self._run, self.swarm, optimizer)
+            max_threads = torch.get_num_threads()
             with activity(reporter.describe_progress):
                 while not (optimizer.finished or self._is_stopping):
                     if self._is_interrupted:
@@ -152,8 +162,15 @@ class Daemon:
                         trainer.gradients.begin()
                         optimizer.poll()
                     else:
+                        self._share_cores(max_threads)
                         trainer.step(optimizer)
                         reporter.update(self._status)
+
+    def _share_cores(self, max_threads: int) -> None:
+        """Adapt the calling thread's torch threads to the number of peers that are training on this machine's CPU."""
+        if max_threads > 1 and (threads := min(max_threads, self._cores.count_cores())) != torch.get_num_threads():
+            torch.set_num_threads(threads)
+            logger.info("training with %s, a share of this machine's cores", counted(threads, "thread"))
 
     def _explain_end_of_run(self) -> None:
         home = self._home.option
