@@ -63,6 +63,8 @@ class Progress:
         budget: Total work after which the run ends, or None if there is no such limit.
         work_per_s: Throughput of this peer, in units of work per second.
         others_per_s: Combined throughput of the other peers, in units of work per second.
+        left_s: Estimated time until the swarm ends the run, in seconds, or None before the first step.
+        final_work: Estimated value of `work` at the end of the run, or None before the first step.
         revision: A counter that changes whenever the weights are replaced by those of a checkpoint or another peer.
     """
 
@@ -77,6 +79,8 @@ class Progress:
     budget: int | None
     work_per_s: float
     others_per_s: float
+    left_s: float | None
+    final_work: int | None
     revision: int
 
 
@@ -353,6 +357,7 @@ class Optimizer(torch.optim.Optimizer):
     def progress(self) -> Progress:
         """The current progress of this peer and its swarm."""
         clock = self._replica.clock
+        left_s, final_work = clock.estimate_end() or (None, None)
         return Progress(
             round=clock.round,
             rounds=clock.rounds,
@@ -365,6 +370,8 @@ class Optimizer(torch.optim.Optimizer):
             budget=clock.budget,
             work_per_s=clock.work_per_s,
             others_per_s=clock.others_per_s,
+            left_s=left_s,
+            final_work=final_work,
             revision=self._replica.revision,
         )
 

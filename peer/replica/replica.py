@@ -47,6 +47,7 @@ from peer.replica.weights_lock import WeightsLock
 from peer.run.amendment import Amendment
 from peer.run.definition import Run
 from peer.run.forecast import Forecast, Machine
+from peer.run.pace import Pace
 from peer.system.profiling import profiled
 
 Offload = Mapping[str, Collection[str]]
@@ -521,6 +522,21 @@ class Replica:
             self._speeds = SwarmSpeeds.of(clock.work_per_s, useful, peers, clock.mean_step_work / (batch or 1.0))
         counts = [each.summary.tokens if is_partner(each.summary) else 0 for each in sample]
         self._min_tokens = median_low([own.tokens, *counts]), revision
+        clock.record_pace(self._find_typical_pace(sample, peers))
+
+    def _find_typical_pace(self, sample: Sequence[Member], peers: int) -> Pace | None:
+        """Return the pace that the other peer of median speed reports. It is only displayed, so it is not verified."""
+        training = [
+            each for each in sample if each.claims.tokens_per_s and each.summary.generation == self.state.generation
+        ]
+        if not training:
+            return None
+        typical = sorted(training, key=lambda each: each.claims.tokens_per_s or 0.0)[len(training) // 2]
+        speed = typical.claims.tokens_per_s or 0.0
+        step_s = (typical.claims.step_work or self.clock.mean_step_work) / speed
+        round_s = self.run.round_seconds or (self.run.inner_steps or 0) * step_s
+        speeds = plausible_speeds(speed, [each.claims.tokens_per_s for each in sample], self.run.exchange.max_speed)
+        return Pace(typical.round, typical.summary.tokens, round_s, self.clock.work_per_s + peers * fmean(speeds))
 
     # ------------------------------------------------------------------ saving and replacing the state
 

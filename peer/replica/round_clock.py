@@ -10,6 +10,7 @@ from peer.net.records.token_count import MIN_ROUNDS
 from peer.replica.state import State
 from peer.run.amendment import Amendment
 from peer.run.definition import Run
+from peer.run.pace import Pace
 from peer.system import runtime
 
 MAX_LATE_ROUNDS = 4
@@ -58,6 +59,7 @@ class RoundClock:
         self._recent_work: list[int] = []
         self._round_s = self._last_round_s = self._last_round_work = self._others_work = 0.0
         self._due_s = 0.0
+        self._others_pace: tuple[Pace, float] | None = None
         self.resume()
 
     def resume(self) -> None:
@@ -152,6 +154,31 @@ class RoundClock:
         recent_s = [*self._recent_s[1 - RECENT_STEPS :], max(1e-6, seconds)]
         self.step_s = median_low(recent_s)
         self._recent_s = recent_s
+
+    def record_pace(self, pace: Pace | None) -> None:
+        """Record the present pace of a typical other peer, or None if there is none."""
+        self._others_pace = None if pace is None else (pace, self.now())
+
+    def estimate_end(self) -> tuple[float, int] | None:
+        """Return the seconds until the run ends and the swarm's work by then, or None before the first step.
+
+        Faster peers do not wait for this one, whose rounds may be longer and whose count of the work may lag behind.
+        The estimate is therefore the earlier one of this peer's and that of a typical other peer.
+        """
+        if not self.step_s:
+            return None
+        round_s = self._run.round_seconds or self.round_s
+        if not self.others_per_s:  # Only then does each round last for at least one step. See `next_round`.
+            round_s = max(round_s, self.step_s)
+        own = Pace(self.round + self.fraction, self._state.tokens, round_s, self.work_per_s + self.others_per_s)
+        now_s = self.now()
+        return min(
+            (
+                max(0.0, pace.seconds_left(self.rounds, self.budget) - (now_s - recorded_s)),
+                pace.final_work(self.rounds, self.budget),
+            )
+            for pace, recorded_s in filter(None, [(own, now_s), self._others_pace])
+        )
 
     @property
     def round(self) -> int:

@@ -16,6 +16,7 @@ from peer.monitoring.status import Status
 from peer.replica.checkpoints.retention import default_budget
 from peer.run.amendment import Amendment
 from peer.run.forecast import Forecast
+from peer.run.pace import Pace
 from peer.system import memory
 from peer.system.home import Home
 from peer.system.units import counted, duration, quantity, rate, size
@@ -104,16 +105,18 @@ class ProgressReporter:
         is_slow_cpu = progress.step_s > SLOW_STEP_S and self._is_cpu and self._steps > 1  # The first also warms up.
         if self._optimizer.finished or not progress.step_s or (self._steps < SETTLED_STEPS and not is_slow_cpu):
             return
-        own, others = progress.work_per_s, progress.others_per_s
+        final_work = progress.final_work or 0
         if not self._reported_time:
             self._reported_time = True
-            swarm = f"; with the current swarm: {self._describe_rest(own + others)}" if others else ""
-            logger.info(f"time left if training alone ({own:,.0f} tokens/s): {self._describe_rest(own)}{swarm}")
+            line = f"time left if training alone ({progress.work_per_s:,.0f} tokens/s): {self._describe_rest_alone()}"
+            if progress.others_per_s:
+                line += f"; with the current swarm: {self._describe_rest(progress.left_s or 0.0, final_work)}"
+            logger.info(line)
             # The warning suggests a smaller preset, which is not an option for a pretrained model.
             if not self._run.is_pretrained:
                 self._warn_if_slow()
         self._report_forecast(status.forecast)
-        epochs = self._extrapolate(own + others)[1] / self._info.dataset_size if self._info.dataset_size else 0.0
+        epochs = final_work / self._info.dataset_size if self._info.dataset_size else 0.0
         if epochs > 2 * DEFAULT_EPOCHS and not (self._warned_of_epochs or self._run.epochs):
             self._warned_of_epochs = True
             advice = f"start a run with more data or with --epochs {DEFAULT_EPOCHS}"
@@ -139,25 +142,21 @@ class ProgressReporter:
         progress = self._optimizer.progress
         if progress.round >= progress.rounds:
             return "" if self._config.serve else "still averaging with the other peers"
-        if not progress.step_s:
+        if progress.left_s is None:
             return f"round {progress.round + 1}: the first step is still running"
-        left_s, _ = self._extrapolate(progress.work_per_s + progress.others_per_s)
         done = f"is {progress.fraction:.0%} done ({counted(progress.steps, 'step')})"
         state = done if progress.steps else "is still in its first step"
-        return f"round {progress.round + 1} {state}; the run ends in {duration(left_s)}"
+        return f"round {progress.round + 1} {state}; the run ends in {duration(progress.left_s)}"
 
-    def _extrapolate(self, tokens_per_s: float) -> tuple[float, float]:
-        """Estimate the remaining time in seconds and the final token count for the given throughput."""
+    def _describe_rest_alone(self) -> str:
         progress = self._optimizer.progress
-        tokens = progress.work
-        round_s = max(self._run.round_seconds or progress.round_s, self._run.tokens_per_step / progress.work_per_s)
-        left_s = (progress.rounds - progress.round - progress.fraction) * round_s
-        if progress.budget:
-            left_s = min(left_s, (progress.budget - tokens) / tokens_per_s)
-        return max(0.0, left_s), tokens + max(0.0, left_s) * tokens_per_s
+        round_s = max(self._run.round_seconds or progress.round_s, progress.step_s)
+        pace = Pace(progress.round + progress.fraction, progress.work, round_s, progress.work_per_s)
+        limits = progress.rounds, progress.budget
+        return self._describe_rest(pace.seconds_left(*limits), pace.final_work(*limits))
 
-    def _describe_rest(self, tokens_per_s: float) -> str:
-        (left_s, tokens), corpus = self._extrapolate(tokens_per_s), self._info.dataset_size
+    def _describe_rest(self, left_s: float, tokens: int) -> str:
+        corpus = self._info.dataset_size
         epochs = f" ({tokens / corpus:,.2f} epochs)" if corpus else ""
         return f"{duration(left_s)}, ending at {quantity(tokens)} tokens{epochs}"
 

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from pathlib import Path
+from typing import Any
 
 import pytest
+import torch
 
+import peer
 from peer.lm.export.loading import checkpoint_weights
 from peer.monitoring.dashboard.overview import lines
 from peer.monitoring.status import read_status
 from peer.run.forecast import Forecast, Machine
+from peer.system import runtime
 from peer.system.home import Home
 from tests.support.memory_swarm import MemorySwarm, tiny_run
+from tests.support.script import Script
 
 
 @pytest.mark.slow
@@ -69,3 +75,51 @@ async def test_an_export_says_whether_the_peers_have_agreed_on_its_model(tmp_pat
     assert checkpoint_weights(home, run).origin == "the model on which the peers ended"
     home.events.unlink()
     assert checkpoint_weights(home, run).origin == "a checkpoint of one peer"
+
+
+class TimedScript(Script):
+    """Records the time at which it expects the run to end, before and after each step."""
+
+    step_s = 2.0
+
+    def main(self) -> bool:
+        self.ends_s = list[tuple[float, float]]()
+        model = torch.nn.Linear(4, 1)
+        torch.nn.init.zeros_(model.weight)
+        torch.nn.init.ones_(model.bias)
+        opt = peer.Optimizer(self.swarm, model, torch.optim.SGD(model.parameters(), lr=0.001))
+        while not opt.finished:
+            for _ in range(2):
+                if (left_s := opt.progress.left_s) is not None:
+                    self.ends_s.append((runtime.uptime(), runtime.uptime() + left_s))
+                runtime.sleep(self.step_s / 2)
+            opt.zero_grad()
+            model(torch.ones(4)).square().sum().backward()
+            opt.step(work=100)
+        return opt.finish()
+
+
+@pytest.mark.virtual
+@pytest.mark.parametrize(
+    ("length", "fast_peers"),
+    [
+        ({"rounds": 25, "round_seconds": 20.0}, 0),
+        ({"rounds": 25, "round_seconds": 20.0}, 1),
+        ({"rounds": 25, "inner_steps": 10}, 1),
+        ({"rounds": 1000, "round_seconds": 20.0, "tokens": 25_000}, 1),
+        pytest.param({"rounds": 25, "inner_steps": 10}, 3, marks=pytest.mark.slow),
+        pytest.param({"rounds": 1000, "round_seconds": 20.0, "tokens": 75_000}, 3, marks=pytest.mark.slow),
+    ],
+    ids=str,
+)
+async def test_a_slow_machine_knows_when_the_run_ends(tmp_path: Path, length: dict[str, Any], fast_peers: int) -> None:
+    swarm = MemorySwarm(tmp_path, peer.Run("net", **length, exchange=peer.ExchangeConfig(per_round=1)))
+    scripts = [TimedScript(swarm, f"peer {number}") for number in range(1 + fast_peers)]
+    scripts[0].step_s = 60.0
+    began_s = runtime.uptime()
+    await swarm.until(lambda: any(each.phase == "finishing" or each.result.done() for each in scripts))
+    run_s = runtime.uptime() - began_s
+    await asyncio.gather(*(each.stop() for each in scripts))
+    for script in scripts:
+        ends_s = [end_s - began_s for time_s, end_s in script.ends_s if 0.2 < (time_s - began_s) / run_s < 0.9]
+        assert len(ends_s) > 5 and ends_s == pytest.approx([run_s] * len(ends_s), rel=0.1)

@@ -74,7 +74,7 @@ def test_epochs_are_rounded_to_whole_steps(epochs: float) -> None:
 def test_a_round_without_steps_is_not_reported_as_done(steps: int) -> None:
     """A step that is longer than a round is still running when the round's time is up."""
     progress = Mock(round=1, rounds=4, fraction=1.0, steps=steps, step_s=120.0, round_s=120.0, work=0, budget=None)
-    progress.configure_mock(work_per_s=10.0, others_per_s=0.0)
+    progress.configure_mock(left_s=240.0)
     line = ProgressReporter(Mock(), tiny_run(), Mock(), Mock(progress=progress, param_groups=[])).describe_progress()
     assert ("100% done" in line) == bool(steps) and "the run ends in 4 min" in line
 
