@@ -29,6 +29,7 @@ from peer.run.organizer import organizer_key
 from peer.system.home import Home
 from tests.lm.join_command import start
 from tests.support.memory_swarm import CORPUS, MemorySwarm, real_time_run
+from tests.support.messages import collect_messages
 from tests.support.process_swarm import Processes, run_peer
 
 RUN = real_time_run(rounds=100_000).with_corpus(["moby-dick"])
@@ -141,6 +142,20 @@ def test_options_are_saved_in_the_config_file_which_the_user_may_edit() -> None:
     assert config.hours == Config.of({"hours": "23:00-07:00"}).hours
     assert start("ann", "--forget all")[0].hours is None
     assert file.read_text().strip() == "web = true  # my note"
+
+
+def test_the_swarms_addresses_are_kept_unless_they_are_forgotten_by_name_or_replaced_by_a_link() -> None:
+    old, new = (f"/ip4/127.0.0.1/tcp/{port}/p2p/{Identity.generate().dht_id}" for port in (1, 2))
+    link = start("ann", f"--run t.toml --bootstrap {old} --port 5")[1].link().via([new])
+    for arguments in ("--forget all", ""):
+        config, _ = start("ann", arguments)
+        assert (config.bootstrap, config.port) == ((old,), 0)
+    for notices in (1, 0):
+        messages = collect_messages()
+        assert start("ann", f"{link} --run t.toml")[0].bootstrap == (new,)
+        assert sum(old in each for each in messages) == notices and not any(new in each for each in messages)
+    assert start("ann")[0].bootstrap == (new,)
+    assert start("ann", "--forget all --forget bootstrap")[0].bootstrap == ()
 
 
 def test_a_refused_start_forgets_nothing() -> None:
