@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import re
 import warnings
 from contextlib import suppress
 from dataclasses import dataclass
@@ -137,7 +138,7 @@ def peer_id_of(public_key: bytes) -> str:
 
 # Ignore warnings about unusual fields in other peers' certificates. A global filter is used because
 # `warnings.catch_warnings` is not thread-safe.
-warnings.filterwarnings("ignore", module=r"peer\.identity$")
+warnings.filterwarnings("ignore", module=f"{re.escape(__name__)}$")
 
 NAME = "peer"
 """Host name used in all certificates. TLS requires a host name, but peers are identified by their keys."""

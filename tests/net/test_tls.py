@@ -6,6 +6,8 @@ import asyncio
 import base64
 import socket
 import ssl
+import subprocess
+import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -116,8 +118,13 @@ def test_an_invalid_certificate_is_refused_without_a_warning(valid: bytes, inval
     der = x509.load_pem_x509_certificate(issue_certificate(OWNER).leaf).public_bytes(Encoding.DER)
     assert valid in der
     changed = base64.encodebytes(der.replace(valid, invalid, 1))
+    pem = b"-----BEGIN CERTIFICATE-----\n" + changed + b"-----END CERTIFICATE-----\n"
     with pytest.raises(ProtocolError, match="identity"):
-        signer_of(b"-----BEGIN CERTIFICATE-----\n" + changed + b"-----END CERTIFICATE-----\n")
+        signer_of(pem)
+    # Pytest replaces the warning filters, so only another process shows what a user sees.
+    code = f"from peer.net.identity import signer_of\ntry: signer_of({pem!r})\nexcept Exception: print('refused')"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert (done.stdout, done.stderr) == ("refused\n", "")
 
 
 # ---------------------------------------------------------------- connections that gRPC itself would not open
