@@ -76,7 +76,7 @@ def interrupt_main_thread(count: int) -> NoReturn:
     because torch and transformers would catch the exception.
     """
     if _importing():
-        os._exit(FORCED_STATUS)
+        _exit_now(FORCED_STATUS)
     raise KeyboardInterrupt
 
 
@@ -114,7 +114,7 @@ def on_shutdown_signal(leave: Callable[[], object]) -> Iterator[None]:
             first_s = time.monotonic()
             loop.call_soon_threadsafe(leave)
         elif time.monotonic() - first_s > DEBOUNCE_S:
-            os._exit(FORCED_STATUS)
+            _exit_now(FORCED_STATUS)
 
     with Interrupts(handle):
         yield
@@ -214,6 +214,16 @@ def exit_process(status: int) -> NoReturn:
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError):
             stream.flush()
+    _exit_now(status)
+
+
+def _exit_now(status: int) -> NoReturn:
+    """Like `os._exit`, but remove the named semaphores of multiprocessing, whose leak would print a warning.
+
+    The locks of hivemind and tqdm are such semaphores on macOS and from Python 3.14 on.
+    """
+    with suppress(KeyError, AttributeError):  # The module may not be loaded, or its private function may be gone.
+        sys.modules["multiprocessing.util"]._run_finalizers(0)
     os._exit(status)
 
 

@@ -134,3 +134,15 @@ def test_an_interrupt_in_a_finalizer_is_not_lost() -> None:
 
     with pytest.raises(KeyboardInterrupt):
         work()
+
+
+def test_an_exit_leaks_no_semaphore_with_the_start_method_of_python_3_14() -> None:
+    script = (
+        "import multiprocessing, tqdm\n"
+        "from peer.system.signals import exit_process\n"
+        "multiprocessing.set_start_method('forkserver')\n"
+        "tqdm.tqdm.get_lock()\n"
+        "exit_process(0)\n"
+    )
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (0, "")
