@@ -14,7 +14,8 @@ SPIKE = 0.2
 """Relative increase in validation loss that counts as a spike.
 
 The baseline for the increase is the lower of the previous two measurements. If the training loss is at or above the
-best validation loss, the best validation loss is used as the baseline instead.
+best validation loss, the best validation loss is used as the baseline instead. If the training loss is
+well below it and has fallen further, the increase is sudden overfitting.
 """
 
 MIN_ROUNDS, MAX_ROUNDS = 4, 50
@@ -75,7 +76,7 @@ class ValidationMonitor:
     def __init__(self, best: Validation | None = None, latest: Validation | None = None) -> None:
         self.best = best
         self.alarms = frozenset[str]()
-        self._recent = deque([] if latest is None else [latest.loss], maxlen=3)
+        self._recent = deque([] if latest is None else [(latest.loss, math.nan)], maxlen=3)  # with the training loss
         self._best_training_loss = math.nan  # the training loss at the time of `best`, if known
 
     def add(self, validation: Validation, training_loss: float) -> Validation:
@@ -89,16 +90,20 @@ class ValidationMonitor:
         if self.best is None or self.best.dataset != validation.dataset or loss < self.best.loss:
             self.best = validation
             self._best_training_loss = training_loss
-        previous = self._recent[-1] if self._recent else loss
-        self._recent.append(loss)
+        previous = self._recent[-1][0] if self._recent else loss
+        self._recent.append((loss, training_loss))
         if loss <= with_margin(self.best.loss, TOLERANCE):
             self.alarms = frozenset()
             return self.best
         # Larger steps raise both losses, whereas overfitting opens a gap that is larger than the training loss's noise.
         has_gap = with_margin(training_loss, TOLERANCE) < self.best.loss
         has_training_loss_risen = training_loss > self._best_training_loss
-        if self.best.loss < self._recent[0] < previous < loss and has_gap and not has_training_loss_risen:
+        if self.best.loss < self._recent[0][0] < previous < loss and has_gap and not has_training_loss_risen:
             self.alarms |= {"overfitting"}
-        if loss > with_margin(self.best.loss if training_loss >= self.best.loss else min(self._recent), SPIKE):
-            self.alarms |= {"loss-spike"}
+        lowest_loss, earlier_training_loss = min(self._recent)
+        if loss > with_margin(self.best.loss if training_loss >= self.best.loss else lowest_loss, SPIKE):
+            # Overfitting begins with a new low of the training loss, and explains the rise until that loss returns.
+            is_new_low = all(training_loss <= each for _, each in self._recent)
+            is_overfitting = (is_new_low or "overfitting" in self.alarms) and training_loss < earlier_training_loss
+            self.alarms |= {"overfitting" if has_gap and is_overfitting else "loss-spike"}
         return self.best

@@ -56,12 +56,23 @@ def test_validation_takes_between_one_and_two_percent_of_the_training_time(round
     [
         ([3.0, 2.5, 2.56, 2.6, 2.4], [3.0, 2.4, 2.3, 2.2, 2.1], set()),
         ([2.69, 2.8, 3.0, 3.3], [2.0, 1.5, 1.0, 0.5], {"overfitting"}),
-        ([2.69, 3.5, 5.0, 8.75], [2.0, 1.0, 0.3, 0.04], {"overfitting", "loss-spike"}),
-        ([1.98, 15.4], [1.9, 0.1], {"loss-spike"}),
+        ([2.69, 3.5, 5.0, 8.75, 8.8], [2.0, 1.0, 0.3, 0.04, 0.05], {"overfitting"}),
+        ([1.98, 15.4], [1.9, 0.1], {"overfitting"}),
+        ([2.0, 2.1, 4.0, 3.0], [1.9, 1.0, 1.6, 1.2], {"loss-spike"}),
+        ([2.0, 4.0], [2.1, 2.0], {"loss-spike"}),
         ([2.0, 2.2, 2.35, 2.5], [2.0, 2.2, 2.35, 2.5], {"loss-spike"}),
         ([2.0, 4.0, 2.05], [2.0, 4.0, 2.0], set()),
     ],
-    ids=["noise", "overfitting", "fast overfitting", "bad data", "slow divergence", "recovered"],
+    ids=[
+        "noise",
+        "overfitting",
+        "fast overfitting",
+        "sudden overfitting",
+        "spike of an overfitted model",
+        "spike at the end of a round",
+        "slow divergence",
+        "recovered",
+    ],
 )
 def test_alarms_follow_the_loss_history(validation: list[float], training: list[float], alarms: set[str]) -> None:
     monitor = ValidationMonitor()
