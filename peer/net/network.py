@@ -159,7 +159,7 @@ class InternetNetwork:
         self._known_relays: list[Member] = []
         self._traversal = NatTraversal(self._transport, self._relay, self._ticket)
         self._monitor = ReachabilityMonitor(
-            self._transport, self._traversal, self._relays, self._announce, endpoint.port_mapping
+            self._transport, self._traversal, self._relays, self._announce, endpoint.port_mapping, self._listen
         )
         self._monitor.may_register = endpoint.may_register
         is_local_swarm = bool(bootstraps) and all(is_own_address(each.host) for each in self._bootstraps)

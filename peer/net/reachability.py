@@ -21,7 +21,7 @@ from ipaddress import IPv4Address
 from typing import Any, NamedTuple
 
 from peer.errors import Unreachable, printable
-from peer.net.addresses import ip_version, is_routable, location_of, parse_address, parse_peer
+from peer.net.addresses import ip_version, is_loopback, is_routable, location_of, parse_address, parse_peer
 from peer.net.base import Reachability, cancel_tasks, find_responsive, wait_for_event
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.interfaces import local_hosts
@@ -63,6 +63,13 @@ class Observation(NamedTuple):
     is_dht_reachable: bool = False
 
 
+def describe_loopback(listen: str | None) -> str:
+    """Return why other machines cannot connect if that is due to --listen, or else an empty string."""
+    if listen is None or not is_loopback(listen):
+        return ""
+    return f"--listen {listen} admits only this machine; to admit others, restart with --forget listen instead"
+
+
 class ReachabilityMonitor:
     """Measures reachability periodically, and whenever a local address changes or a relay is lost.
 
@@ -73,6 +80,7 @@ class ReachabilityMonitor:
             relaying, in order of preference.
         announce: Host and optional port that the user has chosen to advertise.
         port_mapping: Whether to request a port mapping from the router.
+        listen: The IP address to which the server is bound, or None for all interfaces.
 
     Attributes:
         reachability: The result of the latest reachability check.
@@ -91,6 +99,7 @@ class ReachabilityMonitor:
         find_relays: Callable[[], Awaitable[Sequence[str]]],
         announce: tuple[str, int | None] | None,
         port_mapping: bool = True,
+        listen: str | None = None,
     ) -> None:
         self.reachability = Reachability("unknown", "no peer is available for the check yet")
         self.addresses: tuple[str, ...] = ()
@@ -103,7 +112,8 @@ class ReachabilityMonitor:
         self._traversal = traversal
         self._find_relays = find_relays
         self._announce = announce
-        self._port_mapping = port_mapping
+        self._obstacle = describe_loopback(listen)
+        self._port_mapping = port_mapping and not self._obstacle
         self._random = random.Random()
         self._gateway: Any = None
         self._mapped = False
@@ -189,13 +199,16 @@ class ReachabilityMonitor:
                 return Reachability("direct", detail), [address]
         registered = await self._register(relays) if self.may_register else []
         if not registered:
-            return Reachability("none", f"inbound connections fail ({refused}), and no relay is available"), []
+            detail = f"inbound connections fail ({self._obstacle or refused}), and no relay is available"
+            return Reachability("none", detail), []
         key = self._transport.address().partition("@")[0]
         detail = (
             "a router or firewall blocks inbound connections, so other peers use hole punching or a relay. Forward TCP "
             f"port {self._transport.port} for direct connections, and port {self.dht_port} too to let others join "
             "through this peer"
         )
+        if self._obstacle:
+            detail = f"other peers use a relay, because {self._obstacle}"
         addresses = [f"{key}@{location_of(relay)}/{relay.partition('@')[0]}" for relay in registered]
         return Reachability("relayed", detail), addresses
 

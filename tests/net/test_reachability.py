@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
 
 from peer.errors import Unreachable
+from peer.net.grpc_transport import GrpcTransport
+from peer.net.identity import Identity
 from peer.net.reachability import ReachabilityMonitor
 from peer.net.wire.peer_pb2 import DialBackResponse
 
@@ -50,3 +53,24 @@ async def test_no_single_observer_determines_the_dialable_address(
     assert (found, not refused) == (host, is_reachable)
     assert refused.isprintable()
     assert (refused == "did not connect back") == (not any(answers))
+
+
+@pytest.mark.parametrize("route", ["relayed", "none"])
+@pytest.mark.parametrize("listen", [None, "127.0.0.1"])
+async def test_a_peer_that_listens_on_loopback_does_not_blame_its_router(listen: str | None, route: str) -> None:
+    class Relay:
+        async def dial_back(self, *_: object) -> DialBackResponse:
+            return DialBackResponse(seen=f"{HERE}:7", reachable=False, detail="timed out")
+
+        async def register(self, relay: str, ready: asyncio.Future[None]) -> None:
+            ready.set_result(None)
+            await asyncio.Event().wait()
+
+    relay: Any = Relay()
+    monitor = ReachabilityMonitor(GrpcTransport(Identity.generate()), relay, relay, None, listen=listen)
+    monitor.may_register = route == "relayed"
+    found, _ = await monitor._measure_with([f"{'a' * 64}@{LIE}:7"])
+    await monitor.close()
+    assert found.route == route
+    assert ("--listen" in found.detail) == bool(listen)
+    assert ("router" in found.detail) == (route == "relayed" and not listen)

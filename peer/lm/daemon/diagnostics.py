@@ -29,6 +29,7 @@ from peer.lm.training.gpu_memory import DESKTOP_BYTES
 from peer.lm.training.host_memory import count_trained_parameters, missing_gpu_bytes, training_need
 from peer.membership.member_list import MemberList
 from peer.monitoring.status import known_bootstraps, read_status
+from peer.net.addresses import is_loopback
 from peer.net.base import BootstrapFailure, Network, describe_isolation
 from peer.net.client import ClientOptions, client_session
 from peer.net.dht_time import clock_warning
@@ -212,7 +213,7 @@ async def check_swarm(network: Network, config: Config, report: Callable[[Findin
     warning = clock_warning(time.time(), network.now())
     report(Finding("clock", "warning" if warning else "ok", warning or "in sync with the swarm"))
     if not home.is_running:  # The reachability of a running peer is reported by `peer status` instead.
-        report(await check_reachability(network, config.port))
+        report(await check_reachability(network, config.port, config.listen))
 
     run = (await _find_run(network, config)).with_secret_of(config.link)
     own_id = network.peer_id if config.link and config.link.invitation else own_peer_id(home)
@@ -314,17 +315,20 @@ async def check_connections(network: Network, addresses: Sequence[str]) -> Findi
     return Finding("connections", "ok", f"reached {errors.count(None)} of {len(addresses)} addresses of other peers")
 
 
-async def check_reachability(network: Network, port: int = 0) -> Finding:
+async def check_reachability(network: Network, port: int = 0, listen: str | None = None) -> Finding:
     """Check whether and how other peers can connect to this machine.
 
     Args:
         network: The network connection to check.
         port: The configured port, or 0 if no port is configured.
+        listen: The configured address, or None for all interfaces.
     """
     await _wait_while(lambda: network.reachability.route == "unknown", REACHABILITY_TIMEOUT_S)
     found, port = network.reachability, port or SUGGESTED_PORT
     if found.route in ("direct", "mapped"):
         return Finding("reachability", "ok", found.detail)
+    if found.route != "unknown" and listen and is_loopback(listen):  # The detail has the advice.
+        return Finding("reachability", "warning", found.detail)
     advice = f"open ports {port} and {port + 1} in the router and the firewall, and join with --port {port}"
     if found.route == "unknown":
         advice = "try again when other peers are online"
