@@ -569,10 +569,15 @@ class Averager:
         return replace(self._replica.claims, up_bits_per_s=self.pacer.bandwidth.bits_per_s, partners=self.partners)
 
     @property
+    def is_waiting_for_step(self) -> bool:
+        """Whether exchanges are held up until the training loop takes its next step."""
+        return self._replica.status.is_stalled or bool(self._deltas.pending)
+
+    @property
     def obstacle(self) -> str:
         """What has most recently kept this peer from exchanging."""
-        if self._replica.status.is_stalled or self._deltas.pending:
-            return "the training loop has stopped calling step()"
+        if self.is_waiting_for_step:
+            return "the next call to step() is long overdue; check whether the training loop is evaluating, or hung"
         if (refusal := self._stats.usual_refusal) is not None:
             return refusal.detail
         return f"exchanges do not complete at {rate(self.pacer.allowance)}; raise --max-upload or --share if possible"

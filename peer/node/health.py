@@ -143,6 +143,9 @@ class HealthMonitor:
         is_expected = online and components.replica.run.exchange.per_round and not status.is_final
         is_idle = is_expected and averager.counts.exchanges == self._exchanges
         self._exchanges = averager.counts.exchanges
+        # A long first step or evaluation holds up the exchanges, which is no problem unless it counts as a stall.
+        if is_idle and averager.is_waiting_for_step and not (self._logged and self._logged.phase == "stalled"):
+            return
         self._idle_s = self._idle_s + interval_s if is_idle else 0.0
         round_s = max(status.round_s, components.replica.run.round_seconds or 0.0)  # A budget shortens the last round.
         if not is_idle:

@@ -320,13 +320,25 @@ async def test_peers_that_see_but_cannot_reach_each_other_say_so(tmp_path: Path)
 
 @pytest.mark.parametrize("steps", [0, 5])
 async def test_a_peer_whose_loop_hangs_says_so(tmp_path: Path, steps: int) -> None:
-    swarm = MemorySwarm(tmp_path, LONG_RUN)
+    swarm = MemorySwarm(tmp_path, peer.Run("endless", rounds=1000, round_seconds=30))  # A first step may take 10 min.
     ann, ben = (Script(swarm, name) for name in ("ann", "ben"))
     ann.may_step = lambda: ann.steps < steps
+    ben.may_step = lambda: int(runtime.uptime()) % 8 == 0
     await ann.until(lambda: ann.alarms("no-exchanges"))
     assert "step()" in ann.alarms("no-exchanges")[0]["detail"]
     ann.polls = True
     await asyncio.gather(ann.stop(), ben.stop())
+
+
+@pytest.mark.parametrize("steps", [0, 5], ids=["first step", "evaluation"])
+async def test_a_loop_that_is_busy_for_a_while_is_not_said_to_hang(tmp_path: Path, steps: int) -> None:
+    swarm = MemorySwarm(tmp_path, peer.Run("short", rounds=1000, round_seconds=5))
+    ann, ben = (Script(swarm, name) for name in ("ann", "ben"))
+    end_s = runtime.uptime() + 55
+    ann.may_step = lambda: ann.steps < steps or runtime.uptime() > end_s
+    await ann.until(lambda: ann.steps > steps + 20)
+    await asyncio.gather(ann.stop(), ben.stop())
+    assert not ann.alarms("no-exchanges")
 
 
 async def test_a_healthy_swarm_raises_no_alarm(tmp_path: Path) -> None:
