@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from peer.net.records.member import Member
@@ -52,6 +52,23 @@ def update_credits(
         credits.append(Credit(peer_id, names[peer_id], work, claimed))
         left -= work
     return tuple(sorted(credits, key=lambda each: (-each.work, each.name)))
+
+
+def split_work(saved: Mapping[str, int], peer_id: str, work: int) -> dict[str, int]:
+    """Return the work that a home has done under each of its identities. A new invitation changes the identity.
+
+    Args:
+        saved: An earlier result of this function.
+        peer_id: The present identity.
+        work: All work of the home.
+    """
+    earlier = {each: done for each, done in saved.items() if each != peer_id}
+    return earlier | {peer_id: max(0, work - sum(earlier.values()))}
+
+
+def claim_work(split: Mapping[str, int], peer_id: str, members: Container[str]) -> int:
+    """Return the work of a home, except for what is credited to an earlier identity because that is still a member."""
+    return sum(done for each, done in split.items() if each == peer_id or each not in members)
 
 
 def credit_rows(credits: Sequence[Credit]) -> list[tuple[str, str, str]]:

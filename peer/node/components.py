@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from peer.averaging.averager import Averager
+from peer.membership.credits import claim_work, split_work
 from peer.membership.member_list import MemberList
+from peer.net.records.member import Claims
 from peer.node.config import SwarmConfig
 from peer.node.ending import Ending
 from peer.node.final_check import FinalCheck
@@ -19,6 +23,9 @@ from peer.statesync.sync import StateSync
 from peer.system.event_log import EventLog
 from peer.system.home import Home
 
+WORK_KEY = "peer.work"
+"""Key in `State.extra` of the work that this home has done under each of its identities."""
+
 
 class Components:
     """A replica, and the services that validate, save, average, serve and replace it. No task is started."""
@@ -28,6 +35,8 @@ class Components:
     ) -> None:
         self.validator = validator
         self.replica = replica = validator.replica
+        self._members = members
+        replica.state_hooks.append(lambda: {WORK_KEY: self._split_work()})
         run = replica.run
         max_bytes = config.max_disk or run.disk_budget(size_of(replica.state.weights))
         self.checkpoints = Checkpointer(home.path, run.run_id, events, max_bytes, lost=lambda: home.lost)
@@ -44,6 +53,16 @@ class Components:
             self.state_server,
             self.sync,
         )
+
+    @property
+    def claims(self) -> Claims:
+        """The statistics that this peer publishes in its record."""
+        work = claim_work(self._split_work(), self._members.peer_id, self._members.amendment.access.members)
+        return replace(self.averager.claims, work=work)
+
+    def _split_work(self) -> dict[str, int]:
+        state = self.replica.state
+        return split_work(state.extra.get(WORK_KEY, {}), self._members.peer_id, state.work)
 
 
 def _block_advice(home: Home, run: Run) -> str:

@@ -236,7 +236,7 @@ class Node:
     async def _take_part(self) -> bool:
         """Be a member of the swarm until the peer has finished or has to pause, and return whether it has finished."""
         parts = self._parts
-        membership = self.members.run(self._find_position, lambda: parts.averager.claims)
+        membership = self.members.run(self._find_position, lambda: parts.claims)
         services = parts.averager.run(), parts.state_server.run(), parts.offline_alarm.run()
         try:
             async with background(membership, *services, self._follow_swarm()):

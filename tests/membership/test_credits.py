@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.membership.credits import TOLERANCE, Credit, update_credits
+from peer.membership.credits import TOLERANCE, Credit, claim_work, split_work, update_credits
 from peer.net.records.member import Claims, Member
 
 
@@ -43,3 +43,9 @@ def test_one_liar_among_twenty_equal_members_gets_a_quarter() -> None:
 def test_a_rollback_does_not_erase_the_credit_of_members_who_have_left() -> None:
     rolled_back = credit([], 10, credit([500, 300], 800))
     assert by_member(credit([], 800, rolled_back)) == [500, 300]
+
+
+def test_a_new_identity_inherits_only_the_work_that_no_member_is_credited_with() -> None:
+    split = split_work(split_work(split_work({}, "revoked", 100), "first", 120), "second", 123)
+    assert claim_work(split, "second", {"first", "second"}) == 103
+    assert claim_work(split_work(split, "first", 130), "first", {"first", "second"}) == 127

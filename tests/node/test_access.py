@@ -266,6 +266,23 @@ async def test_members_keep_their_credit_after_they_and_the_observer_have_left(t
     await swarm.stop()
 
 
+async def test_a_home_that_gets_a_second_invitation_is_credited_once(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    links = {name: swarm.invite(name) for name in ("Ada", "Ada 2")}
+    swarm.join(swarm.organizer, home=swarm.home, invitation_only=True)
+    done = {}
+    for name, link in links.items():
+        assert link.identity is not None
+        peer_id = link.identity.peer_id
+        swarm.join(peer_id, home=Home(tmp_path / "ada"), link=link)
+        await swarm.train(6, peer_id)
+        await swarm.peers[peer_id].stop()
+        done[name] = sum(each["tokens"] for each in swarm.events(peer_id, "round"))
+    await swarm.stop()
+    claimed = {each.name: each.claimed for each in swarm.members(swarm.organizer).credits}
+    assert all(done[name] / 2 <= claimed[name] <= done[name] * 7 / 6 for name in links)
+
+
 async def test_an_organizer_resumes_its_run_from_the_swarm_with_only_its_keys(tmp_path: Path) -> None:
     run = peer.Run("mine", rounds=1000, inner_steps=3)
     swarm = MemorySwarm(tmp_path, run)
