@@ -6,12 +6,16 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import torch
 
+import peer
 from peer.net.memory_network import MemoryNetwork
 from peer.net.records.member import Member
 from peer.net.records.token_count import MAX_SPEED_RATIO
+from peer.system import runtime
 from tests.node.test_access import OrganizedSwarm
 from tests.support.memory_swarm import CONNECTION, MemorySwarm, tiny_run
+from tests.support.script import Script
 
 pytestmark = pytest.mark.virtual
 
@@ -68,3 +72,21 @@ async def test_a_peer_that_is_ten_times_as_fast_is_counted_and_not_reported(tmp_
     counted, own, _ = measure(swarm, "ben")
     assert counted == pytest.approx(13 * own, rel=0.1)
     assert not reported(swarm, "ben")
+
+
+@pytest.mark.slow
+async def test_the_last_fast_peer_is_not_reported_when_the_others_have_finished(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, peer.Run("net", rounds=1000, round_seconds=8.0))
+    ann, ben, *finished = (Script(swarm, name) for name in ("ann", "ben", "cat", "dan", "eva", "fay"))
+    ann.may_step = lambda: int(runtime.uptime()) % 3 == 0
+    for script in (ann, ben, *finished):
+        script.model = torch.nn.Linear(1, 1, bias=False)
+        script.model.load_state_dict({"weight": torch.ones(1, 1)})
+        script.loss_of = lambda model, _: model(torch.ones(1)).square().sum()
+    for script in finished:
+        script.max_steps = 10
+    await ann.reach(8)
+    speeds = [each.claims.tokens_per_s for each in swarm.members("ann").trainers]
+    await swarm.stop()
+    assert speeds.count(0.0) == len(finished)
+    assert not reported(swarm, "ann")
