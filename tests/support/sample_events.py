@@ -83,9 +83,9 @@ def realistic(event: Event) -> Event:
 
 def busy_rounds(rounds: int, exchanges_per_round: int) -> Iterator[Event]:
     """Yield the events of a peer that exchanges all the time, and validates and saves every tenth round."""
-    per_round = [realistic(EXCHANGE)] * exchanges_per_round + [realistic(BUSY)] * 8
     for number in range(1, rounds + 1):
-        yield from per_round
+        yield from [realistic(replace(EXCHANGE, round=number - 1, divergence=0.01))] * exchanges_per_round
+        yield from [realistic(BUSY)] * 8
         yield realistic(replace(ROUND, round=number))
         if number % 10 == 0:
             yield realistic(replace(VALIDATED, round=number))
