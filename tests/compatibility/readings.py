@@ -397,7 +397,8 @@ def outline(value: Any) -> Any:
     if isinstance(value, dict):
         return {key: each if key in ("format", "tensor") else outline(each) for key, each in value.items()}
     if isinstance(value, list):
-        return [outline(each) for each in value if isinstance(each, dict | list)]
+        names = [each for each in value[:1] if isinstance(each, str)]  # An encoded dict is a list of [key, value].
+        return names + [outline(each) for each in value if isinstance(each, dict | list)]
     return None
 
 
