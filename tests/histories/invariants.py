@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from peer.errors import ConfigError
 from peer.net.records.token_count import MIN_ROUNDS
-from tests.histories.faults import Amend, Error, FullDisk, LostDisk, Partition
+from tests.histories.faults import Amend, Error, FullDisk, LostDisk, Partition, Stall
 from tests.histories.history import History, Life
 from tests.histories.intruder import Intrusion
 from tests.histories.world import InjectedError
@@ -253,14 +253,19 @@ def peers_in_contact_converge(history: History) -> Iterator[Case]:
 
 
 def silence_raises_an_alarm(history: History) -> Iterator[Case]:
-    """A peer that has not exchanged for several rounds, although it can reach a training peer, says why."""
+    """A peer that has not exchanged for several rounds, although it can reach a training peer, says why.
+
+    A pause of its own training loop is no fault at first, and is then reported by the phase "stalled".
+    """
     limit_s = max(SILENT_S, SILENT_ROUNDS * history.plan.round_s)
     for life in history.lives:
         exchanges = [time_s for time_s, _ in life.logged("exchange")]
         alarms = [time_s for time_s, _ in life.logged("alarm", what="no-exchanges")]
+        stalls = [each for each in history.faults if isinstance(each, Stall) and each.peer == life.peer]
         for start_s in (*exchanges, *alarms, *(time_s for time_s, _ in life.logged("activity", phase="training"))):
             end_s = start_s + limit_s
-            if any(start_s < time_s <= end_s for time_s in exchanges):
+            is_stalled = any(each.at_s < end_s and start_s < history.faults[each] for each in stalls)
+            if is_stalled or any(start_s < time_s <= end_s for time_s in exchanges):
                 continue
             training = [each for each in history.lives if each.phases_between(start_s, end_s) == {"training"}]
             contacts = [history.contact_s(life, each, start_s, end_s) for each in training if each is not life]
