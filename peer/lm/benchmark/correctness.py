@@ -43,7 +43,7 @@ MAX_UPDATE_ERROR = {"adamw": 1e-3, "lordo": 1e-2, "muon": 1e-1}
 """Relative error of an optimizer's update. On a GPU, Muon orthogonalizes in 16 bits."""
 
 MAX_ORTHOGONALIZATION_ERROR = 0.1
-"""Relative error of an outer step. It is about 0.02 in bfloat16, and 0.4 if the step is not orthogonalized."""
+"""Relative error of an outer step. In bfloat16, this is ten times the error measured on a CPU."""
 
 MAX_DECODING_ERROR = 1e-5
 
