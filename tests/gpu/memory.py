@@ -68,7 +68,8 @@ class RealSize:
         model = self.run.build_on_meta()
         for tensor in (*model.parameters(), *model.buffers()):  # `to_empty` would untie the embeddings.
             moved = torch.empty_like(tensor, device="twin")
-            torch.utils.swap_tensors(tensor, torch.nn.Parameter(moved) if tensor.requires_grad else moved)
+            moved = torch.nn.Parameter(moved) if tensor.requires_grad else moved
+            torch.utils.swap_tensors(tensor, moved)  # type: ignore[no-untyped-call]
         trainer = build_trainer(self.run, model)
         self.gradients = trainer.gradients
         self.replica = Replica(self.run, state_of(model), trainer.inner, trainer.offload)

@@ -90,7 +90,9 @@ def test_a_game_pauses_a_peer(tmp_path: Path) -> None:
 def test_a_run_is_started_and_joined_on_a_full_card_under_wsl2(tmp_path: Path) -> None:
     machine = replace(MACHINES["wsl2"], desktop_bytes=7 * GIB + 100 * MIB, pinnable_bytes=MIB)
     with shell_on(machine, tmp_path) as shell:
-        run_section(shell, "Start a run", {"--model gpt-125m": "--run tiny.toml"}, " --home ann")
+        run_section(
+            shell, "Start a run", {"--model gpt-125m --duration 1d": "--run tiny.toml --rounds 1000"}, " --home ann"
+        )
         run_section(shell, "Join a run", {}, " --home ben")
         shell.run(Step(MENTIONED["peer run forecast"]))
         assert "peerloom:" in shell.run(Step(MENTIONED["peer run invite NAME"]))
@@ -106,7 +108,7 @@ def test_a_run_is_started_and_joined_on_a_full_card_under_wsl2(tmp_path: Path) -
 @pytest.mark.realtime
 def test_two_peers_fine_tune_in_float16_on_two_t4s(tmp_path: Path) -> None:
     save_tiny_llama(tmp_path / "base")
-    (tmp_path / "chats.jsonl").write_text('{"prompt": "What is 6 times 7?", "completion": "42"}\n' * 3000)
+    (tmp_path / "chats.jsonl").write_text('{"prompt": "What is 6 times 7?", "completion": "42"}\n' * 20_000)
     stand_ins = {"hf:HuggingFaceTB/SmolLM2-135M-Instruct": "base --rounds 1000", "my-lora": "ann"}
     with shell_on("two-t4", tmp_path) as shell:
         assert "42" in shell.run(Step(MENTIONED["peer preview"]))
