@@ -48,7 +48,7 @@ def section(heading: str) -> list[Step]:
 @contextmanager
 def shell_on(machine: str | Machine, folder: Path) -> Iterator[Shell]:
     """Yield a shell whose commands must compute on the device, without a race and without spilling."""
-    (folder / "tiny.toml").write_text(replace(tiny(optimizer="muon"), inner_steps=20).to_toml())
+    (folder / "tiny.toml").write_text(replace(tiny(optimizer="muon"), inner_steps=20, rounds=1000).to_toml())
     with closing(Shell(folder)) as shell:
         shell.environment |= environment(machine, folder)
         shell.environment |= {"HOME": str(folder), "HF_ASSETS_CACHE": str(folder / "assets")}
@@ -69,7 +69,7 @@ def run_section(shell: Shell, heading: str, stand_ins: dict[str, str], suffix: s
 @pytest.mark.realtime
 def test_three_peers_on_a_card_with_a_desktop_end_on_one_model(tmp_path: Path) -> None:
     with shell_on("desktop", tmp_path) as shell:
-        output = run_section(shell, "Install", {"peer swarm": "peer swarm --run tiny.toml --home demo"})
+        output = run_section(shell, "Install", {"peer swarm": "peer swarm --run tiny.toml --rounds 4 --home demo"})
         assert MACHINES["desktop"].name in output
         for home in ("demo/peer-1", "demo/peer-2", "demo/peer-3"):
             assert not shell.events(home, "pause")
@@ -80,7 +80,7 @@ def test_three_peers_on_a_card_with_a_desktop_end_on_one_model(tmp_path: Path) -
 @pytest.mark.realtime
 def test_a_game_pauses_a_peer(tmp_path: Path) -> None:
     with shell_on("desktop", tmp_path) as shell:
-        shell.run(Step("peer join --run tiny.toml --rounds 1000 --home ann"))
+        shell.run(Step("peer join --run tiny.toml --home ann"))
         with game() as pid:
             shell.wait_for_output("ann", f"(process {pid}) is using the GPU")
         assert shell.events("ann", "pause")
@@ -90,9 +90,7 @@ def test_a_game_pauses_a_peer(tmp_path: Path) -> None:
 def test_a_run_is_started_and_joined_on_a_full_card_under_wsl2(tmp_path: Path) -> None:
     machine = replace(MACHINES["wsl2"], desktop_bytes=7 * GIB + 100 * MIB, pinnable_bytes=MIB)
     with shell_on(machine, tmp_path) as shell:
-        run_section(
-            shell, "Start a run", {"--model gpt-125m --duration 1d": "--run tiny.toml --rounds 1000"}, " --home ann"
-        )
+        run_section(shell, "Start a run", {"--model gpt-125m --duration 1d": "--run signed.toml"}, " --home ann")
         run_section(shell, "Join a run", {}, " --home ben")
         shell.run(Step(MENTIONED["peer run forecast"]))
         assert "peerloom:" in shell.run(Step(MENTIONED["peer run invite NAME"]))
