@@ -129,7 +129,7 @@ install_tool() {
         # PyPI has the build for CUDA 13.0, and for macOS the one for the CPU.
         [ "$build" = cu130 ] || [ "$(uname -s)" = Darwin ] || set -- "$@" --torch-backend "$build"
         # With pip, the optional packages that an error message asks for can be added.
-        set -- "$@" --compile-bytecode --with pip
+        set -- "$@" --with pip
         if [ "$role" = peer ]; then set -- "$@" '.[qlora]'; else set -- "$@" .; fi
     fi
     # The PATH is dealt with below, so uv need not warn of it.
