@@ -81,15 +81,16 @@ def test_three_peers_on_a_card_with_a_desktop_end_on_one_model(tmp_path: Path) -
 def test_a_game_pauses_a_peer(tmp_path: Path) -> None:
     with shell_on("desktop", tmp_path) as shell:
         shell.run(Step("peer join --run tiny.toml --home ann"))
-        with game() as pid:
+        with game(env=shell.environment) as pid:
             shell.wait_for_output("ann", f"(process {pid}) is using the GPU")
         assert shell.events("ann", "pause")
 
 
 @pytest.mark.realtime
 def test_a_run_is_started_and_joined_on_a_full_card_under_wsl2(tmp_path: Path) -> None:
-    machine = replace(MACHINES["wsl2"], desktop_bytes=7 * GIB + 100 * MIB, pinnable_bytes=MIB)
+    machine = replace(MACHINES["wsl2"], desktop_bytes=7 * GIB + 200 * MIB, pinnable_bytes=0)
     with shell_on(machine, tmp_path) as shell:
+        shell.run(Step("peer run new signed.toml --run tiny.toml --home ann"))
         run_section(shell, "Start a run", {"--model gpt-125m --duration 1d": "--run signed.toml"}, " --home ann")
         run_section(shell, "Join a run", {}, " --home ben")
         shell.run(Step(MENTIONED["peer run forecast"]))

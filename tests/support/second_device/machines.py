@@ -134,11 +134,11 @@ def _folder() -> Path:
 
 
 @contextmanager
-def game(size_bytes: int = GIB) -> Iterator[int]:
+def game(size_bytes: int = GIB, env: dict[str, str] | None = None) -> Iterator[int]:
     """Run a process that holds memory of the first card and keeps it busy, and yield its id."""
     code = f"from {__name__} import _play; _play({size_bytes})"
     with subprocess.Popen(
-        [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=ROOT
+        [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=ROOT, env=env
     ) as each:
         assert each.stdout is not None and each.stdout.readline()
         yield each.pid
