@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from peer.monitoring.status import read_status
+from peer.net.addresses import parse_multiaddr
+from peer.net.relay import is_port_open
 from peer.system.home import Home
 from tests.support.process_swarm import Processes, run_peer
 
@@ -26,8 +30,8 @@ START = 'mount -t tmpfs tmpfs /run && mkdir -p /run/systemd/system && exec "$0" 
 
 
 @pytest.fixture
-def session(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Processes]:
-    """Emulate a user login, with a home folder and a running systemd instance."""
+def user(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> Processes:
+    """Emulate a user, with a home folder and a runtime folder."""
     if os.geteuid() != 0 or SYSTEMD is None or shutil.which("unshare") is None:
         pytest.skip("needs root, systemd and unshare")
     runtime = processes.folder / "runtime"
@@ -35,6 +39,12 @@ def session(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> Iterator[P
     monkeypatch.setenv("HOME", str(processes.folder))
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(runtime))
     monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
+    return processes
+
+
+@contextmanager
+def running_systemd(processes: Processes) -> Iterator[None]:
+    """Run the user's systemd, as a login or a boot does, and shut it down afterwards."""
     command = ["unshare", "--mount", "--propagation", "private", "sh", "-c", START, str(SYSTEMD)]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as systemd:
 
@@ -45,9 +55,35 @@ def session(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> Iterator[P
             processes.until(lambda: systemd.poll() is not None or answers())
             if systemd.returncode is not None:
                 pytest.skip("no systemd for users can be started here")
-            yield processes
+            yield
         finally:
             systemd.send_signal(signal.SIGTERM)
+
+
+@pytest.fixture
+def session(user: Processes) -> Iterator[Processes]:
+    with running_systemd(user):
+        yield user
+
+
+def test_a_bootstrap_node_returns_at_its_address_when_systemd_starts_again(user: Processes) -> None:
+    home = Home(user.folder / ".peerloom/bootstrap")
+    user.start("node", "bootstrap", "--port", "0", "--listen", "127.0.0.1", "--announce", "localhost")
+    user.until(home.read_address)
+    user.stop("node")
+    address = parse_multiaddr(home.read_address())
+
+    def answers() -> bool:
+        return asyncio.run(is_port_open("127.0.0.1", address.port))
+
+    with running_systemd(user):
+        subprocess.run(re.findall(r"systemctl .*", run_peer("service").stdout)[0].split(), check=True)
+        user.until(answers)
+    assert not answers()
+    home.address.unlink()
+    with running_systemd(user):
+        user.until(home.read_address)
+        assert answers() and parse_multiaddr(home.read_address()) == address
 
 
 def test_killed_peer_restarts_with_its_state_until_uninstalled(session: Processes) -> None:
