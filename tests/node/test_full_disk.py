@@ -113,7 +113,7 @@ async def test_peer_exits_without_recreating_its_removed_home(tmp_path: Path) ->
 def test_a_new_home_on_a_full_or_read_only_disk_is_refused_in_one_sentence(small_disk: SmallDisk) -> None:
     config = Config(home=small_disk.path / "ann", model="gpt-nano")
     small_disk.fill()
-    with pytest.raises(ConfigError, match="No space left on device"):
+    with pytest.raises(ConfigError, match="the disk is full; free some space"):
         main(config, print)
     with small_disk.read_only(), pytest.raises(ConfigError, match="Read-only file system"):
         main(config, print)
