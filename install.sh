@@ -134,7 +134,8 @@ install_tool() {
     fi
     # The PATH is dealt with below, so uv need not warn of it.
     (cd "$scratch/source" && PATH=$PATH:$bin "$uv" tool install "$@") ||
-        fail "the installation has failed. Check the connection and the free space in '$folder', and try again"
+        fail "the installation has failed. Check the connection and the free space in '$folder', and try again." \
+            "If only download.pytorch.org is unreachable, --torch cu130 needs just PyPI, and also runs on a CPU"
     "$uv" cache clean -q
 }
 

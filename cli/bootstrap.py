@@ -9,20 +9,20 @@ from typing import Any
 
 import click
 
+from peer.errors import ConfigError
 from peer.lm.daemon.config import MODEL, Config
 from peer.net.addresses import BOOTSTRAP_PORT, ip_version, is_loopback, parse_multiaddr
 from peer.net.identity import Identity
 from peer.net.join_link import JoinLink
 from peer.net.link_scope import Scope, scope_of
 from peer.system.files import raise_file_limit
-from peer.system.home import HOME, RENEW_S, Home
+from peer.system.home import BOOTSTRAP_HOME, RENEW_S, Home
 from peer.system.signals import run_until_signal
 from peer.system.tasks import start_service
 
 from .help import ADDRESSES, Command, examples, link_argument, option, settings
 from .saved_options import forget_option, load_node_config, save_node_config
 
-BOOTSTRAP_HOME = HOME / "bootstrap"
 MAX_UPLOAD = "200Mbit"
 
 
@@ -42,6 +42,10 @@ def command(**flags: Any) -> None:
     keeps the node running.
     """
     config = load_node_config(flags, {"home": BOOTSTRAP_HOME, "port": BOOTSTRAP_PORT, "max_upload": MAX_UPLOAD})
+    if config.quota is not None:
+        raise ConfigError(
+            f"a bootstrap node has no quota; remove it from '{Home(config.home).config}', and use --max-upload"
+        )
     raise_file_limit()
     with suppress(KeyboardInterrupt):
         run_until_signal(_serve(config, flags))
@@ -56,6 +60,11 @@ async def _serve(config: Config, flags: dict[str, Any]) -> None:
 
     home = Home(config.home)
     with home.lock("", ""):
+        if home.read_address() and not home.identity_key.exists():
+            raise ConfigError(
+                f"'{home.identity_key}' is missing, and all join links name that key. Restore it, or delete "
+                f"'{home.address}' to start with a new key, and then share new links"
+            )
         identity = Identity.load(home.path)
         endpoint = replace(config.endpoint, dht_first=True, lan=False, secret=config.link.secret if config.link else "")
         network = InternetNetwork(identity, home.path, endpoint, RateLimits(config.max_upload, relay_share=1.0))

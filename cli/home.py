@@ -14,7 +14,7 @@ from peer.monitoring.status import read_status
 from peer.net.join_link import JoinLink
 from peer.replica.checkpoints import checkpoint_list, retention
 from peer.replica.checkpoints.checkpoint_list import CheckpointEntry
-from peer.system.home import HOME, Home
+from peer.system.home import BOOTSTRAP_HOME, HOME, Home
 from peer.system.units import counted, duration, size
 
 from .help import Command, home_option, link_argument, option
@@ -37,7 +37,10 @@ def status_command(home: str | None, as_json: bool, checkpoints: bool) -> None:
     if checkpoints:
         _list_checkpoints(_used_home(home))
         return
-    found = read_status(Home(home or HOME).or_demo())
+    owner = Home(home or HOME).or_demo()
+    if home is None and owner.holder() is None and Home(BOOTSTRAP_HOME).read_address():
+        owner = Home(BOOTSTRAP_HOME)
+    found = read_status(owner)
     if as_json:
         click.echo(json.dumps(asdict(found)))
         return

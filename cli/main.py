@@ -121,7 +121,8 @@ def main(arguments: list[str] | None = None) -> None:
     except Exception as error:  # noqa: BLE001  the process must exit even if worker threads are running
         if isinstance(error, ModuleNotFoundError) and not Installation.detect().has_torch:
             problem = f"this installation has no {error.name}, because it is meant for peer bootstrap"
-            _fail(f"{problem}; for this command, install everything: {installer_command()}", USER_ERROR)
+            role = "auxiliary" if (arguments or sys.argv[1:])[:1] == ["auxiliary"] else ""
+            _fail(f"{problem}; for this command, run: {installer_command(role)}", USER_ERROR)
         if "No usable temporary directory" in str(error):
             _fail("no writable temporary folder; free some space, or set TMPDIR to another folder", USER_ERROR)
         traceback.print_exc()

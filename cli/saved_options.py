@@ -10,7 +10,9 @@ from typing import Any
 
 import click
 
+from peer.errors import ConfigError
 from peer.lm.daemon.config import REMEMBERED, Config, options_to_remember, reused_options, write_options
+from peer.net.join_link import JoinLink
 from peer.system.home import HOME, Home
 
 from .help import F, option
@@ -52,7 +54,13 @@ def load_config(flags: Mapping[str, Any], defaults: Mapping[str, Any] | None = N
 
 def load_node_config(flags: Mapping[str, Any], defaults: Mapping[str, Any]) -> Config:
     """Load the settings of a public node, which also reuses its link, and log the options that are reused."""
-    link = "" if "link" in flags["forget"] else _home_of(flags, defaults).read_link()
+    home = _home_of(flags, defaults)
+    link = "" if flags["link"] or "link" in flags["forget"] else home.read_link()
+    if link:
+        try:
+            JoinLink.parse(link)
+        except ConfigError as error:
+            raise ConfigError(f"the saved link in '{home.link}' is unusable ({error}); pass the link again") from error
     config, reused = load_config(flags, {**defaults, "link": link} if link else defaults)
     if reused:
         logger.info("%s", reused)

@@ -13,9 +13,8 @@ import click
 
 from peer.errors import ConfigError
 from peer.system import files
-from peer.system.home import HOME, Home
+from peer.system.home import BOOTSTRAP_HOME, HOME, Home
 
-from .bootstrap import BOOTSTRAP_HOME
 from .help import Command, home_option
 
 UNIT = """\

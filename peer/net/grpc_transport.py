@@ -385,7 +385,8 @@ class GrpcTransport:
             )
         except RuntimeError as error:
             await server.stop(None)
-            raise ConfigError(f"cannot listen on port {port}, which may be in use; choose another --port") from error
+            why = "may be in use" if port >= 1024 else "is reserved for root, or in use"
+            raise ConfigError(f"cannot listen on port {port}, which {why}; choose another --port") from error
         self._server = server
         self.host = listen or LOOPBACK
         starting = asyncio.ensure_future(server.start())

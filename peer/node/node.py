@@ -482,7 +482,7 @@ class Node:
     @property
     def link(self) -> JoinLink:
         """The join link with the addresses of this peer and its bootstrap node, and with the secret if it is shared."""
-        auxiliaries = self._access.auxiliary_addresses[:1]
+        auxiliaries = self._access.auxiliary_addresses[:2]  # The second may replace a server that is gone.
         own = shareable(self.members.network.bootstraps)
         link = self.run.link().via([*auxiliaries, *self.config.bootstrap[:1], *own])
         return link if self._may_share_link else replace(link, secret="")

@@ -23,6 +23,8 @@ from peer.system import files, runtime, toml
 HOME = Path("~/.peerloom")
 """Default data directory."""
 
+BOOTSTRAP_HOME = HOME / "bootstrap"
+
 RUN_FILE = "run.toml"
 
 LOCK_RETRY_S = 1.0

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 import peer
-from peer.errors import Unreachable
+from peer.cli.bootstrap import command
+from peer.cli.home import status_command
+from peer.errors import ConfigError, Unreachable
 from peer.net.client import ClientOptions, connect
 from peer.net.hivemind_node import PORTS_FILE
 from peer.net.identity import Identity
 from peer.run.access import AccessList
 from peer.run.amendment import Amendment
 from peer.run.amendment_store import AmendmentStore
-from peer.system.home import Home
+from peer.system.home import BOOTSTRAP_HOME, Home
 from tests.net.discovery import ME, OTHER, record, wait_until
 from tests.support.process_swarm import Processes, run_peer
 
@@ -66,3 +70,26 @@ def test_the_node_reuses_its_link_and_options_but_not_those_of_a_failed_start(pr
     start("third", "--forget", "link", "--forget", "max-upload")
     output = start("fourth")
     assert link.run_id not in output and "/dns/localhost/" in output and "5Mbit" not in output
+
+
+@pytest.mark.parametrize(
+    ("file", "content", "advice"),
+    [
+        ("address", "/ip4/203.0.113.5/tcp/7700/p2p/12D3KooW", "identity.key"),
+        ("link", "peerloom:3wqSXRAY", "saved link"),
+        ("config.toml", 'quota = "5GB"', "--max-upload"),
+    ],
+)
+def test_a_home_that_would_not_work_as_its_owner_expects_is_refused(
+    tmp_path: Path, file: str, content: str, advice: str
+) -> None:
+    (tmp_path / file).write_text(content)
+    error = CliRunner().invoke(command, ["--home", str(tmp_path), "--port", "0", "--listen", "127.0.0.1"]).exception
+    assert isinstance(error, ConfigError) and advice in str(error) and str(tmp_path) in str(error)
+
+
+def test_the_status_finds_a_bootstrap_node_in_its_default_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    Home(BOOTSTRAP_HOME).create()
+    Home(BOOTSTRAP_HOME).write_address(f"/ip4/203.0.113.5/tcp/7700/p2p/{ME.dht_id}")
+    assert "203.0.113.5" in CliRunner().invoke(status_command, ["--json"]).output

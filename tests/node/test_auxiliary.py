@@ -296,3 +296,12 @@ def test_128_peers_have_many_exchanges_open_without_overshooting(tmp_path: Path)
 def test_it_weighs_nothing_for_one_member_and_several_members_for_many() -> None:
     assert [round(auxiliary_weight(count, 1.0)) for count in (1, 8, 32, 128)] == [0, 4, 8, 32]
     assert auxiliary_weight(32, 1.0, sweeps=2.0) < 1
+
+
+@pytest.mark.virtual
+async def test_the_shared_link_also_leads_to_a_second_auxiliary_peer(tmp_path: Path) -> None:
+    swarm = AuxiliarySwarm(tmp_path)
+    (name,) = swarm.start_members(1)
+    await swarm.until(lambda: swarm.events(name, "start"))
+    assert {f"{each}:1" for each in SERVERS} <= set(swarm.peers[name].swarm.node.link.bootstraps)
+    await swarm.stop()

@@ -59,7 +59,7 @@ def describe_activity(status: Status) -> tuple[str, str]:
         return _describe_auxiliary(status), ""
     stalled = "It is loading, evaluating, saving, waiting for data, or hung. If this persists, restart the peer."
     return {
-        "starting": ("Loading the model, and downloading it or its latest state if necessary.", ""),
+        "starting": ("Loading the model, after finding the swarm and downloading what is missing.", ""),
         "searching": ("Waiting for a member that has the run's model. To train from round 0, add:", "--start-over"),
         "waiting": ("Waiting for more peers to join with:", status.invitation),
         "syncing": (f"Not training: catching up with the swarm for {lasted}.", ""),
@@ -100,7 +100,7 @@ def _describe_end(status: Status, home: str) -> tuple[str, str]:
     if not (status.started or status.stopped):
         why = "The peer stopped before it began to train."
     if status.is_auxiliary:
-        return f"{why} Start it with:", f"peer auxiliary LINK{home}"
+        return f"{why} Start it with:", f"peer auxiliary{home}"
     if not status.has_checkpoint:
         plan = "continue its download of" if status.has_download else "ask for"
         why += f" It has no checkpoint, so it will {plan} the model from other peers."
