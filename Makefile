@@ -40,9 +40,8 @@ install: $(VENV)/installed
 test: $(VENV)/installed-dev
 	@$(MAKE) --no-print-directory -j 2 lint test-fast
 
-# The third worker computes while the others wait for sockets and disks.
 test-fast: $(VENV)/installed-dev
-	$(PYTEST) -n 3 --dist loadscope -m 'not slow'
+	$(PYTEST) -n 2 --dist loadscope -m 'not slow'
 
 test-slow: $(VENV)/installed-dev
 	$(PYTEST) -n 2 --dist worksteal -m 'slow and not long and not realtime'

@@ -166,6 +166,7 @@ def test_missing_validation_data_is_a_warning_unless_it_was_requested(tmp_path: 
 
 
 @pytest.mark.parametrize("words", ["bytes", "a file"])
+@pytest.mark.slow
 def test_the_exported_manifest_defines_the_same_run_in_any_folder(tmp_path: Path, words: str) -> None:
     (tmp_path / "config.json").write_text(json.dumps(MANIFEST.config))
     if words == "a file":

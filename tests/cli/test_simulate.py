@@ -46,6 +46,7 @@ def again(base: Path, first: Result) -> Result:
     return simulate(base, "--run", "run.toml", "--peers", "3", "--seed", "4", "--out", "again")
 
 
+@pytest.mark.slow
 def test_json_output_is_the_outcome_of_the_simulation(base: Path, first: Result) -> None:
     assert first.exit_code == 0
     result = results.read(base / "first" / FILE)

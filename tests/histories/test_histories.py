@@ -109,6 +109,7 @@ def test_the_invariants_hold_if_a_partition_outlasts_the_run() -> None:
     assert [each.is_one_model for each in history.lives[:3]] == [each.peer == 0 for each in history.lives[:3]]
 
 
+@pytest.mark.slow
 def test_a_lasting_silence_has_an_alarm_and_the_lack_of_one_is_noticed() -> None:
     plan = generate(8)
     peers = tuple(replace(each, start_s=0.0, step_s=5.0, max_steps=None, serve=False) for each in plan.peers[:2])

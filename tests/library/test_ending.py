@@ -64,6 +64,7 @@ def ignore_deltas(script: Script) -> None:
     ("steps", "until_round"),
     [pytest.param(0, 9, marks=pytest.mark.slow), (0, 16), pytest.param(20, 11, marks=pytest.mark.slow), (20, 16)],
 )
+@pytest.mark.slow
 async def test_a_script_that_stalls_ends_on_the_model_of_the_swarm(
     tmp_path: Path, steps: int, until_round: int
 ) -> None:
@@ -144,6 +145,7 @@ async def test_a_pause_is_a_goodbye(tmp_path: Path) -> None:
 # ---------------------------------------------------------------- peers that come and go
 
 
+@pytest.mark.slow
 async def test_a_late_joiner_is_not_given_the_snapshot_of_an_earlier_export(tmp_path: Path) -> None:
     """The model is large enough for its snapshot to be kept until the run ends."""
     run = replace(RUN, rounds=8, round_seconds=1.0)
@@ -217,6 +219,7 @@ async def test_only_the_side_of_the_public_node_succeeds_in_a_partition(tmp_path
     assert scripts[-1].verdict == "unconfirmed"
 
 
+@pytest.mark.slow
 async def test_loops_of_different_lengths_and_memory_formats_end_on_one_model(tmp_path: Path) -> None:
     run = replace(RUN, rounds=10_000)
     _, (ann, ben) = start(tmp_path, "ann ben", run)
@@ -242,6 +245,7 @@ async def test_models_with_different_frozen_parameters_are_not_one_model(tmp_pat
     assert sum("frozen parameters" in each for each in messages) == 2
 
 
+@pytest.mark.slow
 async def test_fine_tunes_that_stay_apart_are_not_one_model_however_little_they_have_moved(tmp_path: Path) -> None:
     _, scripts = start(tmp_path, "ann ben cat", replace(RUN, rounds=4))
     for script in scripts:
@@ -254,6 +258,7 @@ async def test_fine_tunes_that_stay_apart_are_not_one_model_however_little_they_
     assert (scripts[0].weights - scripts[1].weights).norm() < 0.01 * scripts[0].weights.norm()
 
 
+@pytest.mark.slow
 async def test_models_that_start_from_zero_exchange_before_their_first_step(tmp_path: Path) -> None:
     _, (ann, ben) = start(tmp_path, "ann ben", replace(RUN, rounds=3, round_seconds=30, exchange=peer.ExchangeConfig()))
     for script in (ann, ben):

@@ -180,6 +180,7 @@ async def test_an_invitation_is_not_doubted_because_the_first_requests_fail(tmp_
     await swarm.stop()
 
 
+@pytest.mark.slow
 async def test_a_member_waits_until_a_peer_knows_of_its_invitation(tmp_path: Path) -> None:
     swarm = OrganizedSwarm(tmp_path)
     swarm.join("eve")  # Eve withholds the amendment that excludes her.
@@ -245,6 +246,7 @@ async def test_a_client_gets_the_access_list_although_most_peers_withhold_it(tmp
     await swarm.stop()
 
 
+@pytest.mark.slow
 async def test_members_keep_their_credit_after_they_and_the_observer_have_left(tmp_path: Path) -> None:
     swarm = OrganizedSwarm(tmp_path)
     links = [swarm.invite(name) for name in ("Ada", "No_Show")]
@@ -266,6 +268,7 @@ async def test_members_keep_their_credit_after_they_and_the_observer_have_left(t
     await swarm.stop()
 
 
+@pytest.mark.slow
 async def test_a_home_that_gets_a_second_invitation_is_credited_once(tmp_path: Path) -> None:
     swarm = OrganizedSwarm(tmp_path)
     links = {name: swarm.invite(name) for name in ("Ada", "Ada 2")}

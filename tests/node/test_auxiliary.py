@@ -258,6 +258,7 @@ def test_it_pauses_at_its_quota(tmp_path: Path) -> None:
     play(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_it_serves_the_final_adapter_of_a_run_whose_base_model_it_lacks(tmp_path: Path) -> None:
     async def scenario(swarm: AuxiliarySwarm) -> None:
         swarm.initial = 0.0

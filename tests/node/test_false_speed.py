@@ -49,6 +49,7 @@ async def test_a_claimed_speed_counts_as_at_most_max_speed(tmp_path: Path) -> No
     assert 2 * own < counted <= own + 1.1 * MAX_SPEED * seconds  # An honest partner would double the count.
 
 
+@pytest.mark.slow
 async def test_an_invited_member_cannot_end_the_run_with_a_false_speed_and_is_reported(tmp_path: Path) -> None:
     swarm = OrganizedSwarm(tmp_path, RUN)
     links = [swarm.invite(name) for name in ("Ada", "Eve")]
@@ -62,6 +63,7 @@ async def test_an_invited_member_cannot_end_the_run_with_a_false_speed_and_is_re
     assert eve in reported(swarm, ada) and swarm.organizer not in reported(swarm, ada)
 
 
+@pytest.mark.slow
 async def test_a_peer_that_is_ten_times_as_fast_is_counted_and_not_reported(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
     swarm.step_s |= {"ann": 0.4, "ben": 4.0, "cat": 4.0, "dan": 4.0}

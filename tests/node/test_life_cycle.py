@@ -281,6 +281,7 @@ async def test_a_network_error_ends_the_peer_in_any_phase(tmp_path: Path, phase:
         pytest.param(RuntimeError("cuFFT error: CUFFT_INTERNAL_ERROR"), False, marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.slow
 async def test_a_peer_says_why_its_exchanges_fail_and_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception, is_unexpected: bool
 ) -> None:
@@ -306,6 +307,7 @@ async def test_a_peer_says_why_its_exchanges_fail_and_recovers(
         assert ("exception" if is_unexpected else "out of memory") in raised["detail"]
 
 
+@pytest.mark.slow
 async def test_peers_that_see_but_cannot_reach_each_other_say_so(tmp_path: Path) -> None:
     class Unreachable(MemoryNetwork):
         @property
@@ -319,6 +321,7 @@ async def test_peers_that_see_but_cannot_reach_each_other_say_so(tmp_path: Path)
 
 
 @pytest.mark.parametrize("steps", [0, 5])
+@pytest.mark.slow
 async def test_a_peer_whose_loop_hangs_says_so(tmp_path: Path, steps: int) -> None:
     swarm = MemorySwarm(tmp_path, peer.Run("endless", rounds=1000, round_seconds=30))  # A first step may take 10 min.
     ann, ben = (Script(swarm, name) for name in ("ann", "ben"))
@@ -331,6 +334,7 @@ async def test_a_peer_whose_loop_hangs_says_so(tmp_path: Path, steps: int) -> No
 
 
 @pytest.mark.parametrize("steps", [0, 5], ids=["first step", "evaluation"])
+@pytest.mark.slow
 async def test_a_loop_that_is_busy_for_a_while_is_not_said_to_hang(tmp_path: Path, steps: int) -> None:
     swarm = MemorySwarm(tmp_path, peer.Run("short", rounds=1000, round_seconds=5))
     ann, ben = (Script(swarm, name) for name in ("ann", "ben"))
@@ -341,6 +345,7 @@ async def test_a_loop_that_is_busy_for_a_while_is_not_said_to_hang(tmp_path: Pat
     assert not ann.alarms("no-exchanges")
 
 
+@pytest.mark.slow
 async def test_a_healthy_swarm_raises_no_alarm(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, LONG_RUN)
     scripts = [Script(swarm, name) for name in ("ann", "ben", "cat")]

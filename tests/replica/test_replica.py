@@ -45,6 +45,7 @@ class Peer:
 
 @pytest.mark.parametrize("momentum", [0.9, 0.95])
 @pytest.mark.parametrize(("peers", "inner_steps"), [(8, 16), (64, 1)])
+@pytest.mark.slow
 def test_sgd_that_is_stable_alone_is_stable_in_a_swarm(momentum: float, peers: int, inner_steps: int) -> None:
     limit = 2 * (1 + momentum)  # the largest stable product of learning rate and curvature
     curvature = limit * torch.cat([torch.logspace(-4, -1, 100), torch.linspace(0.1, 0.9, 400)])

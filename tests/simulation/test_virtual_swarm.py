@@ -119,6 +119,7 @@ def test_a_joiner_downloads_its_donors_weights_and_anchor_in_two_bytes_per_param
     assert 0.4 * world.model_bytes < donor.local.sent_bytes < 0.6 * world.model_bytes
 
 
+@pytest.mark.slow
 def test_a_joiner_takes_over_the_momentum_and_the_gain_of_the_swarm(make_swarm: MakeSwarm) -> None:
     world = make_world(default_experiment(1000), changes=(Change(0, 2, False), Change(23.5, 2, True)))
     swarm = trust_fully(make_swarm(world))
@@ -189,6 +190,7 @@ def test_the_final_averaging_ends_on_one_model(is_defended: bool, make_swarm: Ma
         assert_close(peer, middle, atol=0.05 * distance)
 
 
+@pytest.mark.slow
 def test_peers_stay_close_despite_one_that_presents_false_weights(make_swarm: MakeSwarm) -> None:
     experiment = make_experiment("peerloom", peers=5, exchanges=8)
     world = make_world(replace(experiment, run=replace(experiment.run, rounds=10)))

@@ -175,6 +175,7 @@ async def test_twenty_joiners_spread_over_the_donors(hub: MemoryHub, tmp_path: P
 @pytest.mark.parametrize("can_measure", [True, False])
 @pytest.mark.parametrize("is_first", [False, True], ids=["helper", "first donor"])
 @pytest.mark.parametrize("attack", ["NaN", "better than no training", "noise", "one weight per block", "momentum"])
+@pytest.mark.slow
 async def test_one_donor_of_three_poisons_nothing_and_gets_nobody_blamed(
     hub: MemoryHub, tmp_path: Path, is_first: bool, attack: str, can_measure: bool
 ) -> None:

@@ -74,6 +74,7 @@ def test_topics_take_turns_with_their_latest_lines_until_another_message_is_prin
 
 @pytest.mark.virtual
 @pytest.mark.parametrize("step_s", [2.0, 40.0], ids=["short rounds", "long rounds"])
+@pytest.mark.slow
 async def test_a_daemon_writes_at_most_two_progress_lines_per_minute_to_a_file(
     tmp_path: Path, step_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -92,6 +92,7 @@ async def test_two_peers_train_converge_resume_and_export(kind: str, inner: str,
 
 
 @pytest.mark.parametrize("kind", FIXED)
+@pytest.mark.slow
 async def test_frozen_tensors_are_saved_and_sent_to_joiners_but_not_trained_or_exchanged(
     kind: str, tmp_path: Path
 ) -> None:

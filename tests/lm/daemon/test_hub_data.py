@@ -113,6 +113,7 @@ def test_thousands_of_shards_are_disjoint_and_a_long_run_repeats_little() -> Non
     assert len(set(groups)) > 0.9 * len(groups)
 
 
+@pytest.mark.slow
 def test_the_validation_set_is_small_equal_on_all_peers_and_cached(hub: FakeHub, tmp_path: Path) -> None:
     def read(name: str) -> list[int]:
         loader = SourceLoader(RUN.load_tokenizer(), 1024, RUN.shards, RUN.seed, tmp_path / name)

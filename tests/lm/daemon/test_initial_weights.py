@@ -50,6 +50,7 @@ def run_from(folder: Path) -> Manifest:
 # ---------------------------------------------------------------- in a swarm
 
 
+@pytest.mark.slow
 async def test_a_peer_starts_from_the_folder_and_does_not_need_it_afterwards(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "folder")
     run = run_from(folder)

@@ -65,6 +65,7 @@ async def test_the_plan_shows_steps_and_held_out_data_and_warns_of_a_short_run(t
 
 
 @pytest.mark.virtual
+@pytest.mark.slow
 async def test_an_export_says_whether_the_peers_have_agreed_on_its_model(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, run := tiny_run(rounds=6))
     for name in ("ann", "ben"):
@@ -112,6 +113,7 @@ class TimedScript(Script):
     ],
     ids=str,
 )
+@pytest.mark.slow
 async def test_a_slow_machine_knows_when_the_run_ends(tmp_path: Path, length: dict[str, Any], fast_peers: int) -> None:
     swarm = MemorySwarm(tmp_path, peer.Run("net", **length, exchange=peer.ExchangeConfig(per_round=1)))
     scripts = [TimedScript(swarm, f"peer {number}") for number in range(1 + fast_peers)]

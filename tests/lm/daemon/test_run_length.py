@@ -147,6 +147,7 @@ def test_peers_with_different_gpus_agree_on_the_speed_of_the_swarm() -> None:
 
 
 @pytest.mark.parametrize("others", [1, 2, 3, 7, 29])
+@pytest.mark.slow
 def test_a_peer_that_is_ten_times_as_fast_as_the_rest_is_counted_in_full(others: int) -> None:
     assert plausible_speeds(100, [1000, *[100] * (others - 1)])[0] == 1000
 

@@ -71,6 +71,7 @@ async def join(run: Manifest, folder: Path) -> Manifest:
 
 
 @pytest.mark.parametrize("kind", FAMILIES)
+@pytest.mark.slow
 async def test_an_export_tokenizes_and_predicts_like_its_base(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -241,6 +241,7 @@ def test_edited_token_budget_overrides_the_epochs() -> None:
 
 @pytest.mark.parametrize(("planned", "override"), [(3, None), (9, 1)])
 @pytest.mark.virtual
+@pytest.mark.slow
 async def test_training_waits_for_all_peers_unless_overridden(planned: int, override: int | None) -> None:
     swarm = MemorySwarm(Path.cwd(), tiny_run(rounds=10**6, peers=planned))
     swarm.join("ann")

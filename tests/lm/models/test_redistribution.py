@@ -89,6 +89,7 @@ def test_the_signed_manifest_records_the_choice_and_the_organizer_is_told(
     assert len(told) == bool(advice) and all(advice in message for message in told)
 
 
+@pytest.mark.slow
 def test_peer_join_records_the_choice_and_refuses_to_ignore_it() -> None:
     options = f"--init {FOLDER} --data {CORPUS}"
     _, run = start("ann", f"{options} --lora 4 --no-serve-base")

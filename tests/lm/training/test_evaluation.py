@@ -143,6 +143,7 @@ def test_command_loss_matches_plain_transformers(exported: Path, tmp_path: Path)
     assert found["of_tokens"] == len(ids) + 1
 
 
+@pytest.mark.slow
 def test_plain_transformers_folder_can_be_evaluated(exported: Path) -> None:
     expected = run_json(exported, "--tokens", "1000")
     (exported / "run.toml").unlink()

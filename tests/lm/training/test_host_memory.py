@@ -73,6 +73,7 @@ def test_a_small_machine_is_refused_and_a_busy_one_is_warned(
 @pytest.mark.parametrize(
     ("model", "gpu_gb", "level"), [("gpt-125m", 8, "ok"), ("gpt-720m", 12, "ok"), ("gpt-720m", 6, "warning")]
 )
+@pytest.mark.slow
 def test_a_gpu_that_is_too_small_is_warned(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model: str, gpu_gb: int, level: str
 ) -> None:
