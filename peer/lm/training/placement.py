@@ -137,8 +137,10 @@ def pass_bytes(config: dict[str, Any], shapes: Shapes, tokens: int, dtype: torch
     parameter_bytes = 4 if dtype is torch.float32 else 4 + dtype.itemsize
     loss_bytes = tokens * logit_bytes
     if model.model_type in PLAIN_DECODERS and tokens > chunk_tokens(vocabulary):
-        # The chunked loss also holds a gradient of the output layer, and a chunk's contribution to it.
-        loss_bytes = chunk_tokens(vocabulary) * logit_bytes + (4 + dtype.itemsize) * vocabulary * width
+        loss_bytes = chunk_tokens(vocabulary) * logit_bytes
+        # Unless the output layer is frozen, the chunked loss also holds its gradient, and a chunk's contribution to it.
+        if (vocabulary, width) in shapes.values():
+            loss_bytes += (4 + dtype.itemsize) * vocabulary * width
     return parameter_bytes * sum(map(prod, shapes.values())) + tokens * activation_bytes + loss_bytes
 
 
