@@ -33,7 +33,7 @@ from peer.lm.export.loading import checkpoint_weights
 from peer.lm.export.model_folder import write_model
 from peer.lm.manifest import Manifest
 from peer.lm.models import hub
-from peer.lm.models.chat import PADDING, split_windows
+from peer.lm.models.packing import PADDING, split_windows
 from peer.net.identity import Identity
 from peer.run.schedule import lr_factor
 from peer.system.home import Home

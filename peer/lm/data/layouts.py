@@ -17,7 +17,8 @@ from functools import cached_property
 from typing import Any
 
 from peer.lm.data.source import Columns, parse_columns
-from peer.lm.models.chat import IGNORE_INDEX, Conversation, Messages, TokenizedExample
+from peer.lm.models.chat import Conversation, Messages, TokenizedExample
+from peer.lm.models.packing import IGNORE_INDEX
 
 logger = logging.getLogger(__name__)
 

@@ -24,7 +24,8 @@ from peer.lm.data.preview import PREVIEW_TOKENS, describe_example, first_words, 
 from peer.lm.data.sampler import Cursor, DataCursor, Ints, Sequences, Tokens, never
 from peer.lm.data.source import File, Format, Source, find_files, local_file
 from peer.lm.data.streaming import HELD_OUT, IDLE_TIMEOUT_S, MAX_PARTS, Documents, Prefetcher
-from peer.lm.models.chat import PADDING, START, UNLABELED, Conversation, has_conversations, pack, pack_array
+from peer.lm.models.chat import Conversation
+from peer.lm.models.packing import PADDING, START, UNLABELED, has_conversations, pack, pack_array
 from peer.lm.models.tokenizer import Tokenizer
 from peer.system.units import counted, quantity
 

@@ -7,7 +7,7 @@ import itertools
 import numpy as np
 
 from peer.lm.data.sampler import Tokens
-from peer.lm.models.chat import PADDING, START, UNLABELED, has_conversations, token_ids
+from peer.lm.models.packing import PADDING, START, UNLABELED, has_conversations, token_ids
 from peer.lm.models.tokenizer import Tokenizer
 
 OPEN, CLOSE = "⟦", "⟧"

@@ -16,7 +16,7 @@ import numpy as np
 from peer.errors import Cancelled, ConfigError
 from peer.lm.data.formats import READ_ERRORS, RowFilter, SourceUnavailable, Unit
 from peer.lm.data.sampler import DataCursor, Ints, ShardSampler, Tokens, batches_by_size, never
-from peer.lm.models.chat import has_conversations, pack, pack_array
+from peer.lm.models.packing import has_conversations, pack, pack_array
 from peer.lm.models.tokenizer import Tokenizer
 
 HELD_OUT = 100

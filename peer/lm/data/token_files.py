@@ -24,7 +24,7 @@ from peer.lm.data.layouts import RecordReader
 from peer.lm.data.sampler import Tokens, check_ids
 from peer.lm.data.source import BUILT_IN as BUILT_IN
 from peer.lm.data.source import File, Format, find_files, local_file, unreadable
-from peer.lm.models.chat import START, count_labels, has_conversations, pack_array, token_ids
+from peer.lm.models.packing import START, count_labels, has_conversations, pack_array, token_ids
 from peer.lm.models.tokenizer import Tokenizer, last_gap
 from peer.system import files as system_files
 

@@ -1,10 +1,7 @@
-"""Declarative chat formats, and utilities for packing conversations into training windows.
+"""Declarative chat formats.
 
 A chat template is a Jinja program. Only the peer that creates a run executes the template (see `extract_format`). The
 other peers only concatenate the strings that were extracted from the template.
-
-The token ids of a conversation carry two flags in their high bits, so a batch is still a single integer array and can
-mix conversation rows with plain-text rows. `split_windows` converts such a batch into the model's inputs.
 """
 
 from __future__ import annotations
@@ -13,36 +10,25 @@ import itertools
 import json
 import logging
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
-import numpy as np
-from numpy.typing import NDArray
 from pydantic import Field
 
-from peer.errors import ConfigError
+from peer.lm.models.packing import Ids, token_ids
 
 logger = logging.getLogger(__name__)
 
-START, UNLABELED = 1 << 29, 1 << 30
-"""Token flags: `START` marks the first token of a conversation, and `UNLABELED` excludes a token from the loss."""
-
-IGNORE_INDEX = -100
-PADDING = np.array([UNLABELED], np.uint32)
-
-_MAX_DROPPED = 1000
 # Llama's chat templates insert the current date. A fixed date is used instead so that the run id does not change daily.
 _TEMPLATE_DATE = "26 Jul 2024"
 
-Ids = NDArray[Any]
 Messages = Sequence[Mapping[str, Any]]
 """Messages with a "role" and a "content". An answer with ``"train": False`` is excluded from the loss."""
 
-Key = TypeVar("Key")
 _Preamble = Annotated[str, Field(max_length=1 << 14)]
 _Separator = Annotated[str, Field(max_length=256)]
 
@@ -223,74 +209,3 @@ def _probe(apply: Callable[..., str], special_tokens: Iterable[str]) -> ChatForm
     edited = [each for each in padded if each["content"] not in apply(padded)]
     strip = sorted({"last" if each is padded[-1] else each["role"] for each in edited})
     return replace(found, strip=tuple(strip), rewrites_reasoning=found.render(reasoning) != apply(reasoning))
-
-
-def has_conversations(tokens: Ids) -> bool:
-    """Return whether a token array, or any row of a batch, starts with a conversation."""
-    return int(tokens[..., :1].max(initial=0)) >= START
-
-
-def token_ids(tokens: Ids) -> Ids:
-    """Return token ids without their flags."""
-    return tokens if tokens.itemsize < 4 else tokens & (START - 1)
-
-
-def count_labels(windows: Ids) -> int:
-    """Count the tokens that contribute to the loss in a batch of shape (sequences, length + 1)."""
-    return int(np.count_nonzero(windows[:, 1:] < UNLABELED))
-
-
-def split_windows(windows: Ids) -> tuple[Ids, ...]:
-    """Split int64 windows into inputs and targets.
-
-    If the windows contain conversations, this function also returns position ids, which restart at the beginning of
-    each conversation.
-    """
-    inputs, targets = windows[:, :-1], windows[:, 1:]
-    if windows.max() < START:
-        return inputs, targets
-    index = np.arange(inputs.shape[1])
-    positions = index - np.maximum.accumulate(np.where(inputs & START, index, 0), axis=1)
-    return token_ids(inputs), np.where(targets & UNLABELED, IGNORE_INDEX, targets), positions
-
-
-def pack(conversations: Iterable[tuple[Key, Ids]], length: int) -> Iterator[tuple[Ids, Key | None]]:
-    """Pack conversations into padded windows of ``length`` + 1 tokens.
-
-    Each window is yielded together with the key of the next conversation. For the last window, the key is None.
-
-    Conversations are never split. A conversation longer than ``length`` is truncated. If truncation would leave no
-    labeled tokens, the conversation is dropped instead.
-
-    Raises:
-        ConfigError: If all conversations, or `_MAX_DROPPED` consecutive conversations, are dropped.
-    """
-    window = PADDING.repeat(length + 1)
-    used = 0
-    dropped = 0
-    for key, conversation in conversations:
-        tokens = conversation[:length]
-        dropped = 0 if count_labels(tokens[None]) else dropped + 1
-        if dropped == _MAX_DROPPED:
-            break
-        if dropped:
-            continue
-        if used + len(tokens) > length:
-            yield window, key
-            window, used = PADDING.repeat(length + 1), 0
-        window[used : used + len(tokens)] = tokens
-        used += len(tokens)
-    if dropped == _MAX_DROPPED or not used:
-        raise ConfigError(f"no answer starts within {length} tokens; increase sequence_length in the run's manifest")
-    yield window, None
-
-
-def pack_array(tokens: Ids, length: int) -> Ids:
-    """Pack concatenated conversations so that a window starts at every multiple of ``length``.
-
-    Plain text is returned unchanged.
-    """
-    if not has_conversations(tokens):
-        return tokens
-    conversations = np.split(np.asarray(tokens), np.flatnonzero(tokens & START)[1:])
-    return np.concatenate([*(window[:-1] for window, _ in pack(enumerate(conversations), length)), PADDING])

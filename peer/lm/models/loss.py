@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from peer.lm.models import causal_lm
-from peer.lm.models.chat import IGNORE_INDEX
+from peer.lm.models.packing import IGNORE_INDEX
 
 PLAIN_DECODERS = ("gpt2", "gpt_neox", "llama", "mistral", "qwen2", "qwen3")
 """Model types that support the optimized loss.

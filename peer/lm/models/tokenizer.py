@@ -19,7 +19,8 @@ from numpy.typing import NDArray
 from tokenizers import decoders, models, pre_tokenizers
 
 from peer.errors import ConfigError
-from peer.lm.models.chat import START, UNLABELED, ChatFormat, Conversation, Messages, TokenizedExample
+from peer.lm.models.chat import ChatFormat, Conversation, Messages, TokenizedExample
+from peer.lm.models.packing import START, UNLABELED
 
 logger = logging.getLogger(__name__)
 

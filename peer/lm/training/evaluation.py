@@ -22,7 +22,7 @@ from peer.lm.data.sampler import Ints, Tokens, heldout_batches
 from peer.lm.device import Backend
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.lm.models.chat import UNLABELED, count_labels
+from peer.lm.models.packing import UNLABELED, count_labels
 from peer.lm.models.tokenizer import Tokenizer
 from peer.lm.training.gradient_accumulation import MICRO_TOKENS, batch_loss
 from peer.replica.state import Tensors, l2_norm

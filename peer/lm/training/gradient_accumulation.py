@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from peer.lm.device import Backend, memory_error
 from peer.lm.models.causal_lm import trained_parameters
-from peer.lm.models.chat import count_labels, split_windows
 from peer.lm.models.loss import NextTokenLoss, fuse_rms_norms
+from peer.lm.models.packing import count_labels, split_windows
 from peer.lm.training.gpu_memory import claim_share, limit_allocator
 from peer.lm.training.placement import SPARE_BYTES, pass_bytes
 from peer.replica.state import is_out_of_memory, shapes_of, upload

@@ -34,8 +34,8 @@ from torch import Tensor, nn
 from peer.errors import Unreachable
 from peer.lm.device import Backend, choose_backend
 from peer.lm.models import causal_lm
-from peer.lm.models.chat import count_labels
 from peer.lm.models.lora import LoraConfig
+from peer.lm.models.packing import count_labels
 from peer.lm.training.gradient_accumulation import GradientAccumulator
 from peer.system.cpu import avoid_fragmentation, keep_freed_memory, lower_priority
 from peer.system.signals import SHUTDOWN_SIGNALS

@@ -20,7 +20,7 @@ from peer.lm.data.sampler import Cursor, DataCursor, Ints
 from peer.lm.device import memory_error
 from peer.lm.manifest import Manifest
 from peer.lm.models.causal_lm import trained_parameters
-from peer.lm.models.chat import count_labels
+from peer.lm.models.packing import count_labels
 from peer.lm.training.gradient_accumulation import GradientAccumulator
 from peer.lm.training.placement import PartwiseOptimizer, Placement
 from peer.replica.state import is_out_of_memory

@@ -23,7 +23,7 @@ from peer.lm.data import loader
 from peer.lm.data.loader import SourceLoader
 from peer.lm.data.sampler import Cursor, Tokens
 from peer.lm.manifest import Manifest
-from peer.lm.models.chat import UNLABELED, token_ids
+from peer.lm.models.packing import UNLABELED, token_ids
 from peer.lm.models.tokenizer import load_tokenizer
 from tests.lm.chat_templates import chat_run, turns
 from tests.lm.fake_huggingface_hub import FakeHub

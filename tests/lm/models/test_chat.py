@@ -25,8 +25,8 @@ from peer.lm.device import Backend
 from peer.lm.export.model_folder import write_hf_folder
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, hub
-from peer.lm.models.chat import START, UNLABELED, pack, token_ids
 from peer.lm.models.loss import PLAIN_DECODERS
+from peer.lm.models.packing import START, UNLABELED, pack, token_ids
 from peer.lm.models.tokenizer import Tokenizer, load_tokenizer
 from peer.lm.training.gradient_accumulation import GradientAccumulator
 from tests.lm.chat_templates import CONFIG, FAMILIES, THINK, chat_run, template, turns
