@@ -31,7 +31,7 @@ from peer.averaging.protocol import MAX_FRAME_BYTES, ExchangeProtocol
 from peer.lm.data.token_files import load_corpus
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.lm.models.configs import resolve_config
+from peer.lm.models.configs import quiet_transformers, resolve_config
 from peer.lm.models.lora import LoraConfig
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Answer, Message, Offer, Summary
@@ -93,7 +93,7 @@ def measure(options: Namespace, folder: Path) -> Report:
         {"case": "Muon", **measure_yield(deepcopy(base), "muon", options.steps)},
         {"case": "AdamW", **measure_yield(base, "adamw", options.steps)},
     ]
-    with causal_lm.quiet_transformers():
+    with quiet_transformers():
         base.save_pretrained(folder / "base")  # AdamW has trained it in place.
     adapted = LoraConfig(rank=LORA_RANK, files=()).load(folder / "base", config, torch.float32)
     rows.append({"case": f"LoRA, rank {LORA_RANK}", **measure_yield(adapted, "adamw", options.steps)})

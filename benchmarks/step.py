@@ -31,7 +31,8 @@ from peer.lm.daemon.config import Config
 from peer.lm.daemon.setup import set_up_training
 from peer.lm.device import Backend
 from peer.lm.manifest import Manifest
-from peer.lm.models.causal_lm import build_on_meta, config_settings
+from peer.lm.models.causal_lm import build_on_meta
+from peer.lm.models.configs import text_settings
 from peer.lm.models.loss import NextTokenLoss, fuse_rms_norms
 from peer.system.home import Home
 from tests.lm.local_training import LocalPeer
@@ -74,7 +75,7 @@ class PlainGpt(nn.Module):
 
     def __init__(self, run: Manifest) -> None:
         super().__init__()
-        config = config_settings(run.config)
+        config = text_settings(run.config)
         width, heads = config.hidden_size, config.num_attention_heads
         self.embedding = nn.Parameter(0.02 * torch.randn(config.vocab_size, width))
         self.positions = nn.Parameter(0.02 * torch.randn(run.data.sequence_length, width))
@@ -92,7 +93,7 @@ def plain_step(run: Manifest, backend: Backend, micro_batch: int) -> Callable[[]
     device, dtype = backend.device, backend.dtype
     model = PlainGpt(run).to(device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5, fused=device.type != "mps")
-    tokens = torch.randint(run.config["vocab_size"], (run.data.batch, run.data.sequence_length + 1), device=device)
+    tokens = torch.randint(run.shape.vocabulary, (run.data.batch, run.data.sequence_length + 1), device=device)
     loss = torch.compile(model) if backend.compiled else model
 
     def step() -> None:

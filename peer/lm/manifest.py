@@ -198,7 +198,7 @@ class Manifest(Run):
         if (folder / tokenizer.FILE).is_file():
             return replace(run, tokenizer=str(folder / tokenizer.FILE))._with_chat_format()
         is_legacy = any((folder / name).is_file() for name in tokenizer.VOCABULARY_FILES)
-        if is_legacy or run.load_tokenizer().vocabulary_size != run.config.get("vocab_size"):
+        if is_legacy or run.load_tokenizer().vocabulary_size != run.shape.vocabulary:
             raise ConfigError(
                 f"there is no {tokenizer.FILE} in '{folder}', which the model requires; create that file with "
                 "transformers: AutoTokenizer.from_pretrained(ORIGIN).save_pretrained(FOLDER)"
@@ -377,10 +377,8 @@ class Manifest(Run):
         run = super().check()
         if run.task:
             raise ConfigError("model and task are mutually exclusive; remove task from the manifest")
-        if run.data.sequence_length > _positions(run.config):
-            raise ConfigError(
-                f"data.sequence_length is {run.data.sequence_length}, but the model's limit is {_positions(run.config)}"
-            )
+        if 0 < (limit := run.shape.context_length) < run.data.sequence_length:
+            raise ConfigError(f"data.sequence_length is {run.data.sequence_length}, but the model's limit is {limit}")
         source.parse(run.data.corpus)
         return run
 
@@ -409,8 +407,8 @@ class Manifest(Run):
         return replace(self, chat=found).check()
 
     def _with_lora_defaults(self) -> Manifest:
-        data = replace(self.data, batch=LORA_BATCH, sequence_length=int(min(LORA_LENGTH, _positions(self.config))))
-        width = self.config.get("n_embd") or self.config.get("hidden_size") or 4096
+        data = replace(self.data, batch=LORA_BATCH, sequence_length=self.shape.limit_length(LORA_LENGTH))
+        width = self.shape.width
         inner = InnerConfig(lr=round(1 / max(512, width), 5), beta1=0.5, weight_decay=0.0)  # see docs/fine-tuning.md
         run = replace(self, init_hash="", data=data, inner=inner, outer=OuterConfig(gain=1.0, max_lr_scale=1.5))
         run = replace(run, exchange=replace(run.exchange, non_iid=True))
@@ -453,8 +451,12 @@ class Manifest(Run):
 
     def load_tokenizer(self) -> Tokenizer:
         """Return the run's tokenizer, omitting any special tokens that have no embedding in the model."""
-        words = self.config.get("vocab_size")
-        return tokenizer.load_tokenizer(self.tokenizer, words if isinstance(words, int) else None, self.chat)
+        return tokenizer.load_tokenizer(self.tokenizer, self.shape.vocabulary or None, self.chat)
+
+    @property
+    def shape(self) -> configs.ModelShape:
+        """The width, depth, vocabulary size and context length of the model that is trained."""
+        return configs.shape_of(self.config)
 
     @property
     def tokens_per_step(self) -> int:
@@ -581,7 +583,7 @@ def _preset(model: str, config: dict[str, Any], base: Path | None) -> dict[str, 
     )
     table = _read_preset(near)
     table |= {"name": str(config["model_type"]), "tokenizer": configs.tokenizer_for(model, config, base)}
-    table["data"]["sequence_length"] = min(table["data"]["sequence_length"], _positions(config))
+    table["data"]["sequence_length"] = configs.shape_of(config).limit_length(table["data"]["sequence_length"])
     return table
 
 
@@ -591,18 +593,8 @@ def _read_preset(name: str) -> dict[str, Any]:
 
 def _estimate_parameters(config: dict[str, Any]) -> float:
     """Estimate the size of a transformer, in order to select the closest preset."""
-    width = config.get("n_embd", config.get("hidden_size"))
-    layers = config.get("n_layer", config.get("num_hidden_layers"))
-    vocabulary = config.get("vocab_size")
-    if not (isinstance(width, int) and isinstance(layers, int) and isinstance(vocabulary, int)):
-        return _estimate_parameters(configs.resolve_config("gpt-125m"))
-    return max(1.0, 12.0 * layers * width**2 + vocabulary * width)
-
-
-def _positions(config: dict[str, Any]) -> float:
-    """Return a model's maximum sequence length, or infinity if its configuration has no limit."""
-    positions = config.get("n_positions", config.get("max_position_embeddings"))
-    return positions if isinstance(positions, int) else math.inf
+    shape = configs.shape_of(config)
+    return max(1.0, 12.0 * shape.layers * shape.width**2 + shape.vocabulary * shape.width)
 
 
 def _fingerprints(folder: Path) -> set[str]:

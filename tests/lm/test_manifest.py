@@ -98,7 +98,7 @@ def test_a_preset_is_the_same_run_by_name_and_by_file(tmp_path: Path) -> None:
 
 
 def test_a_manifest_contains_the_config_of_its_model(tmp_path: Path) -> None:
-    odd = {"rope_scaling": None, "layer_types": ["full"], "note": "it's ''' \x7f é \ud83d", "epsilon": 1e-05}
+    odd = {"rope_scaling": None, "kinds": ["full"], "note": "it's ''' \x7f é \ud83d", "epsilon": 1e-05}
     path = write_config(tmp_path, configs.resolve_config("gpt-nano") | odd)
     run = Manifest.preset(str(path))
     path.unlink()

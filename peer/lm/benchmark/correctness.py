@@ -208,7 +208,7 @@ def _build_accumulator(run: Manifest, backend: Backend) -> GradientAccumulator:
 
 def _gradient(accumulator: GradientAccumulator, run: Manifest) -> Tensor:
     shape = (run.data.batch, run.data.sequence_length + 1)
-    accumulator.accumulate(np.random.default_rng(0).integers(0, run.config["vocab_size"], shape), scale=LOSS_SCALE)
+    accumulator.accumulate(np.random.default_rng(0).integers(0, run.shape.vocabulary, shape), scale=LOSS_SCALE)
     weights = trained_parameters(accumulator.model)
     gradient = _flatten({name: each.grad for name, each in weights.items() if each.grad is not None})
     accumulator.zero_grad()

@@ -19,7 +19,7 @@ from peer.lm.export.model_card import CARD_FILE, model_card
 from peer.lm.export.model_source import ModelSource
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, lora
-from peer.lm.models.causal_lm import quiet_transformers
+from peer.lm.models.configs import quiet_transformers
 from peer.lm.models.tokenizer import DERIVED_KEY, GENERATION, Tokenizer
 from peer.system import files
 from peer.system.home import RUN_FILE

@@ -6,20 +6,16 @@ produces the same random numbers on every machine.
 
 from __future__ import annotations
 
-import copy
 import hashlib
 import json
 import math
 import re
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import numpy as np
 import torch
-from huggingface_hub.errors import StrictDataclassError
 from numpy.typing import NDArray
 from safetensors import SafetensorError
 from torch import Tensor, nn
@@ -28,14 +24,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from peer.errors import ConfigError
 from peer.lm.device import memory_error
-from peer.lm.models import hub, quantization
-from peer.lm.models.configs import INIT_KEY
+from peer.lm.models import configs, hub, quantization
+from peer.lm.models.configs import INIT_KEY, import_transformers, quiet_transformers
 from peer.replica.state import hash_model, is_out_of_memory, state_of
-
-if TYPE_CHECKING:
-    from transformers import PretrainedConfig
-
-_IMPORTING = threading.Lock()
 
 Draw = Callable[[tuple[int, ...]], NDArray[np.float64]]
 
@@ -77,13 +68,6 @@ def _numbers(args: tuple[Any, ...]) -> tuple[float, float]:
     # torch omits arguments that equal the default, which is (0, 1) for both distributions.
     given = args[1:]
     return (given[0] if given else 0.0), (given[1] if len(given) > 1 else 1.0)
-
-
-CONFIG_ERRORS = (
-    *(ArithmeticError, AssertionError, AttributeError, ImportError, LookupError, RuntimeError, TypeError, ValueError),
-    StrictDataclassError,
-)
-"""Exceptions that transformers raises for invalid or inconsistent config values."""
 
 
 def build_model(config: dict[str, Any], seed: int) -> torch.nn.Module:
@@ -158,75 +142,40 @@ def weights_hash(model: torch.nn.Module) -> str:
 
 def check_tokenizer_fits(config: dict[str, Any], vocabulary_size: int, sequence_length: int) -> None:
     """Raise `ConfigError` if the tokenizer's vocabulary or the sequence length exceeds the model's limits."""
-    text = config_settings(config).get_text_config()
-    embeddings = getattr(text, "vocab_size", None)
-    if embeddings is not None and vocabulary_size > embeddings:
+    shape = configs.shape_of(config)
+    if 0 < shape.vocabulary < vocabulary_size:
         raise ConfigError(
-            f"the tokenizer has {vocabulary_size} tokens, but the model has only {embeddings}; use the matching "
+            f"the tokenizer has {vocabulary_size} tokens, but the model has only {shape.vocabulary}; use the matching "
             f"tokenizer or, for an untrained model, set vocab_size to {vocabulary_size}"
         )
-    positions = getattr(text, "max_position_embeddings", None)
-    if positions is not None and sequence_length > positions:
+    if 0 < shape.context_length < sequence_length:
         raise ConfigError(
-            f"sequence_length ({sequence_length}) must not exceed the model's context length ({positions})"
+            f"sequence_length ({sequence_length}) must not exceed the model's context length ({shape.context_length})"
         )
-
-
-def _transformers() -> Any:
-    """Import transformers lazily under a lock, because the import is slow and not thread-safe."""
-    with _IMPORTING:
-        import transformers
-
-        _ = transformers.AutoModelForCausalLM  # Accessing this attribute triggers most of the lazy imports.
-    return transformers
-
-
-def config_settings(config: dict[str, Any]) -> PretrainedConfig:
-    """Return the transformers config object, with dropout disabled.
-
-    Raises:
-        ConfigError: If transformers rejects the config.
-    """
-    try:
-        # Pass a copy, because transformers modifies nested values such as rope_scaling.
-        found: PretrainedConfig = _transformers().AutoConfig.for_model(**copy.deepcopy(config))
-        _without_dropout(found)
-    except CONFIG_ERRORS as error:
-        raise _unusable(config, error) from error
-    return found
 
 
 def _instantiate(config: dict[str, Any]) -> torch.nn.Module:
     if INIT_KEY in config and (config[INIT_KEY], config.get("model_type")) != ("fan_in", "qwen3"):
         raise ConfigError(f'{INIT_KEY} must be "fan_in" and requires a qwen3 model; remove it from the config')
-    plan = config_settings(config)
-    try:
-        model: torch.nn.Module = _transformers().AutoModelForCausalLM.from_config(plan, dtype=torch.float32)
-    except CONFIG_ERRORS as error:
-        raise _unusable(config, error) from error
+    settings = configs.text_settings(config)
+    with configs.explain_errors(config):
+        model: nn.Module = import_transformers().AutoModelForCausalLM.from_config(
+            settings, dtype=torch.float32, trust_remote_code=False
+        )
     return model.train()
-
-
-def _unusable(config: dict[str, Any], error: Exception) -> ConfigError:
-    return ConfigError(
-        f"transformers cannot build a model from this '{config.get('model_type')}' config: "
-        f"{' '.join(str(error).split())}"
-    )
-
-
-def _without_dropout(settings: PretrainedConfig) -> None:
-    # Edit the config rather than the modules, because attention reads its dropout rate from the config.
-    # Dropout rates are identified by the substring "drop" in their config keys.
-    for key, value in list(vars(settings).items()):
-        if isinstance(value, _transformers().PretrainedConfig):
-            _without_dropout(value)
-        elif "drop" in key and isinstance(value, (int, float)) and not isinstance(value, bool):
-            setattr(settings, key, 0.0)
 
 
 _PLAIN = ("model.safetensors", "model.safetensors.index.json")
 _OLD_BUFFERS = re.compile(r"\.(masked_bias|inv_freq|position_ids)$")
 """Buffers that older versions of transformers saved in checkpoints and that newer versions recompute."""
+
+_TEXT_MODEL_PREFIXES = {
+    r"^language_model\.model\.": "model.",
+    r"^language_model\.lm_head\.": "lm_head.",
+    r"^model\.language_model\.": "model.",
+    r"^model\.text_model\.": "model.",
+}
+"""The prefixes of the text model's tensors in the checkpoint of a multimodal model, and their replacements."""
 
 
 def initial_weights(config: dict[str, Any], seed: int, folder: Path | None = None) -> nn.Module:
@@ -252,20 +201,22 @@ def read_weights(
 ) -> nn.Module:
     """Load a model from a transformers folder (possibly sharded) or the Hub, using the given `dtype`.
 
-    The model is loaded onto the CPU. If `quantize_on` is given, it is instead loaded onto that device, and its linear
-    layers are frozen and quantized to 4 bits.
+    Of a multimodal model, only the text model is loaded. The model is loaded onto the CPU. If `quantize_on` is given,
+    it is instead loaded onto that device, and its linear layers are frozen and quantized to 4 bits.
 
     Raises:
         ConfigError: If a tensor is pickled, quantized, missing, unexpected, of the wrong shape or not finite.
     """
     folder = hub.local_folder(folder)
     check_folder(folder, config)
+    is_multimodal = configs.is_multimodal(config)
     with quiet_transformers():
         options = quantization.loading_options(dtype, quantize_on) if quantize_on else {}
         try:
-            found: Any = _transformers().AutoModelForCausalLM.from_pretrained(
+            found: Any = import_transformers().AutoModelForCausalLM.from_pretrained(
                 folder,
-                config=config_settings(config),
+                config=configs.text_settings(config),
+                key_mapping=_TEXT_MODEL_PREFIXES if is_multimodal else None,
                 dtype=dtype,
                 use_safetensors=True,
                 local_files_only=True,
@@ -274,7 +225,7 @@ def read_weights(
                 output_loading_info=True,
                 **options,
             )
-        except (OSError, SafetensorError, *CONFIG_ERRORS) as error:
+        except (OSError, SafetensorError, *configs.config_errors()) as error:
             if is_out_of_memory(error):
                 raise memory_error(quantize_on or torch.device("cpu"), "the model's weights") from None
             why = " ".join(str(error).split())[:300]
@@ -282,10 +233,14 @@ def read_weights(
     model: nn.Module
     model, report = found
     expected = dict(build_on_meta(config).named_parameters())
+    unexpected = [name for name in report["unexpected_keys"] if not _OLD_BUFFERS.search(name)]
+    if is_multimodal:  # Only the tensors of the other towers may be left over.
+        parts = {tuple(name.split(".")[:2]) for name in expected}
+        unexpected = [name for name in unexpected if tuple(name.split(".")[:2]) in parts]
     problems = [
         *(f"'{name}' has shape {tuple(found)}, not {tuple(shape)}" for name, found, shape in report["mismatched_keys"]),
         *(f"'{name}' is missing" for name in report["missing_keys"]),
-        *(f"'{name}' is unexpected" for name in report["unexpected_keys"] if not _OLD_BUFFERS.search(name)),
+        *(f"'{name}' is unexpected" for name in unexpected),
         *(f"'{name}' contradicts tie_word_embeddings" for name, _ in model.named_parameters() if name not in expected),
         *report.get("error_msgs", ()),
     ]
@@ -330,18 +285,3 @@ def _check_index(index: Path) -> None:
     for name in sorted(map(str, named)):
         if Path(name).name != name or not name.endswith(".safetensors"):
             raise ConfigError(f"'{index}' lists '{name}', which must be a safetensors file in the same folder")
-
-
-@contextmanager
-def quiet_transformers() -> Iterator[None]:
-    """Suppress the progress bars and warnings of transformers."""
-    logging = _transformers().utils.logging
-    bars, level = logging.is_progress_bar_enabled(), logging.get_verbosity()
-    logging.disable_progress_bar()
-    logging.set_verbosity_error()
-    try:
-        yield
-    finally:
-        logging.set_verbosity(level)
-        if bars:
-            logging.enable_progress_bar()

@@ -1,18 +1,28 @@
 """Model configurations, from presets or config.json files.
 
-Presets can be resolved without importing torch or transformers.
+A run holds its config as the JSON that was published, so the run id does not depend on the version of transformers.
+Only transformers interprets that JSON. Presets can be resolved without importing torch or transformers.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import os
-from collections.abc import Mapping
+import threading
+import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from peer.errors import ConfigError, suggest
 from peer.system import files
+
+if TYPE_CHECKING:
+    from transformers import PretrainedConfig
 
 CONFIG_SIZE_BYTES = 1 << 18
 """Maximum size of a config.json file, in bytes."""
@@ -23,10 +33,19 @@ _BIDIRECTIONAL = ("xlm", "xlnet")
 _NOT_ARCHITECTURE = ("_name_or_path", "dtype", "torch_dtype", "transformers_version")
 """Config keys that describe how a model was saved and must not affect the run id."""
 
+_CODE = (
+    *("auto_map", "transformers_weights"),
+    *("attn_implementation", "attn_implementation_internal", "experts_implementation", "use_kernels"),
+)
+"""Suffixes of the config keys that make transformers load custom code, unchecked weight files or Hub kernels."""
 
-_KERNELS = ("attn_implementation", "attn_implementation_internal", "experts_implementation", "use_kernels")
-"""Suffixes of the config keys used to select kernels. Transformers may download such kernels from the Hub."""
+_FLOAT_TAG = "__float__"
+"""Transformers writes an infinite value as ``{"__float__": "Infinity"}``, because JSON has no such number."""
 
+_SHAPE_KEYS = ("num_hidden_layers", "hidden_size", "vocab_size", "max_position_embeddings")
+"""The fields of `ModelShape`, under the names that transformers provides for all architectures."""
+
+_IMPORTING = threading.Lock()
 
 GPT2_TOKENS = 50257
 """Size of the GPT-2 vocabulary. The last token in the vocabulary is the end-of-text token."""
@@ -36,6 +55,23 @@ BASELINE = "gpt2-124m"
 
 INIT_KEY = "peerloom_init"
 """Config key that selects peerloom's weight initialization instead of the default. Transformers ignores this key."""
+
+
+@dataclass(frozen=True)
+class ModelShape:
+    """The dimensions of a language model, or of the text model within a multimodal model.
+
+    A dimension is 0 if the architecture does not declare it.
+    """
+
+    layers: int
+    width: int
+    vocabulary: int
+    context_length: int
+
+    def limit_length(self, length: int) -> int:
+        """Return `length`, or the context length if that is shorter."""
+        return min(length, self.context_length or length)
 
 
 def _gpt2(layers: int, width: int, heads: int, positions: int, vocabulary: int) -> dict[str, Any]:
@@ -106,8 +142,7 @@ def tokenizer_for(model: str, config: Mapping[str, Any], base: Path | None = Non
     beside = (path if os.path.isdir(path) else path.parent) / "tokenizer.json"
     if os.path.isfile(beside):
         return os.path.abspath(beside)
-    words = config.get("vocab_size")
-    return "bytes" if isinstance(words, int) and words < GPT2_TOKENS else "gpt2"
+    return "bytes" if 0 < shape_of(config).vocabulary < GPT2_TOKENS else "gpt2"
 
 
 def resolve_config(model: str, base: Path | None = None) -> dict[str, Any]:
@@ -135,8 +170,112 @@ def resolve_config(model: str, base: Path | None = None) -> dict[str, Any]:
                 "transformers config.json or its folder. For a model on the Hugging Face Hub, use --init hf:OWNER/NAME"
             )
         where, config = str(path), _read(path)
-    _check(config, where)
-    return {key: value for key, value in _without_kernels(config).items() if key not in _NOT_ARCHITECTURE}
+    resolved = {key: value for key, value in _without_code(config).items() if key not in _NOT_ARCHITECTURE}
+    _check(resolved, where, has_custom_code="auto_map" in config)
+    return resolved
+
+
+def shape_of(config: Mapping[str, Any]) -> ModelShape:
+    """Return the dimensions of the model that is trained.
+
+    Raises:
+        ConfigError: If transformers rejects the config.
+    """
+    if config not in _PRESETS.values():
+        return _read_shape(json.dumps(config))
+    is_gpt2 = config["model_type"] == "gpt2"
+    keys = ("n_layer", "n_embd", "vocab_size", "n_positions") if is_gpt2 else _SHAPE_KEYS
+    return ModelShape(*(config[key] for key in keys))
+
+
+@lru_cache
+def _read_shape(text: str) -> ModelShape:
+    config = json.loads(text)
+    with explain_errors(config):
+        settings = text_settings(config).get_text_config()
+        values = [getattr(settings, key, None) for key in _SHAPE_KEYS]
+    return ModelShape(*(max(0, value) if isinstance(value, int) else 0 for value in values))
+
+
+def config_settings(config: Mapping[str, Any]) -> PretrainedConfig:
+    """Return the transformers config object of the whole model, with dropout disabled.
+
+    Raises:
+        ConfigError: If transformers rejects the config.
+    """
+    # Published configs have deprecated keys, which their users cannot change.
+    with explain_errors(config), quiet_transformers(), warnings.catch_warnings(action="ignore", category=FutureWarning):
+        # This is also a copy, which is needed because transformers modifies nested values such as rope_scaling.
+        values = json.loads(json.dumps(config), object_hook=_decode_float)
+        settings: PretrainedConfig = import_transformers().AutoConfig.for_model(**values)
+        _disable_dropout(settings)
+    return settings
+
+
+def text_settings(config: Mapping[str, Any]) -> PretrainedConfig:
+    """Return the transformers config object of the model that is trained: the text model, if it is multimodal.
+
+    Raises:
+        ConfigError: If transformers rejects the config.
+    """
+    settings = config_settings(config)
+    text: Any = getattr(settings, "text_config", None)
+    if type(text) not in import_transformers().MODEL_FOR_CAUSAL_LM_MAPPING:
+        return settings
+    if "tie_word_embeddings" in config:  # The output layer belongs to the outer model.
+        text.tie_word_embeddings = settings.tie_word_embeddings
+    return cast("PretrainedConfig", text)
+
+
+def is_multimodal(config: Mapping[str, Any]) -> bool:
+    """Return whether the model that is trained is only the text model within the model that a config describes."""
+    return text_settings(config).model_type != config_settings(config).model_type
+
+
+def import_transformers() -> Any:
+    """Import transformers lazily under a lock, because the import is slow and not thread-safe."""
+    with _IMPORTING:
+        import transformers
+
+        _ = transformers.AutoModelForCausalLM  # Accessing this attribute triggers most of the lazy imports.
+    return transformers
+
+
+@contextmanager
+def quiet_transformers() -> Iterator[None]:
+    """Suppress the progress bars and warnings of transformers."""
+    logging = import_transformers().utils.logging
+    bars, level = logging.is_progress_bar_enabled(), logging.get_verbosity()
+    logging.disable_progress_bar()
+    logging.set_verbosity_error()
+    try:
+        yield
+    finally:
+        logging.set_verbosity(level)
+        if bars:
+            logging.enable_progress_bar()
+
+
+def config_errors() -> tuple[type[Exception], ...]:
+    """Return the exceptions that transformers raises for invalid or inconsistent config values."""
+    from huggingface_hub.errors import StrictDataclassError
+
+    built_in = (ArithmeticError, AssertionError, AttributeError, ImportError, LookupError, RuntimeError, TypeError)
+    return (*built_in, ValueError, StrictDataclassError)
+
+
+@contextmanager
+def explain_errors(config: Mapping[str, Any]) -> Iterator[None]:
+    """Convert the exceptions of `config_errors` to `ConfigError`."""
+    try:
+        yield
+    except ConfigError:
+        raise
+    except config_errors() as error:
+        why = " ".join(str(error).split())
+        raise ConfigError(
+            f"transformers cannot build a model from this '{config.get('model_type')}' config: {why}"
+        ) from error
 
 
 def preset_text(config: Mapping[str, Any]) -> str:
@@ -160,10 +299,28 @@ def _is_text(model: str) -> bool:
     return model.lstrip().startswith("{")
 
 
-def _without_kernels(value: Any) -> Any:
+def _without_code(value: Any) -> Any:
     if not isinstance(value, dict):
         return value
-    return {key: _without_kernels(inner) for key, inner in value.items() if not key.endswith(_KERNELS)}
+    return {key: _without_code(inner) for key, inner in value.items() if not key.endswith(_CODE)}
+
+
+def _encode_float(name: str) -> Any:
+    return math.nan if name == "NaN" else {_FLOAT_TAG: name}
+
+
+def _decode_float(value: dict[str, Any]) -> Any:
+    return float(value[_FLOAT_TAG]) if value.keys() == {_FLOAT_TAG} else value
+
+
+def _disable_dropout(settings: PretrainedConfig) -> None:
+    # Edit the config rather than the modules, because attention reads its dropout rate from the config.
+    # Dropout rates are identified by the substring "drop" in their config keys.
+    for key, value in list(vars(settings).items()):
+        if isinstance(value, import_transformers().PretrainedConfig):
+            _disable_dropout(value)
+        elif "drop" in key and isinstance(value, (int, float)) and not isinstance(value, bool):
+            setattr(settings, key, 0.0)
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -178,7 +335,7 @@ def _read(path: Path) -> dict[str, Any]:
 
 def _parsed(raw: str | bytes, where: str) -> dict[str, Any]:
     try:
-        config = json.loads(raw)
+        config = json.loads(raw, parse_constant=_encode_float)
     except (ValueError, RecursionError) as error:  # The input is not valid JSON or UTF-8, or is nested too deeply.
         raise ConfigError(f"model config '{where}' is not JSON ({error}); use a transformers config.json") from error
     if not isinstance(config, dict):
@@ -190,24 +347,40 @@ def _parsed(raw: str | bytes, where: str) -> dict[str, Any]:
     return config
 
 
-def _check(config: dict[str, Any], path: str) -> None:
-    from transformers.models.auto import modeling_auto as auto
-
-    if _asks_for_code(config):
-        raise ConfigError(f"model config '{path}' requires custom code (auto_map), which is never run; remove auto_map")
+def _check(config: dict[str, Any], path: str, has_custom_code: bool) -> None:
+    """Raise `ConfigError` unless transformers has a causal language model for a config or for its text model."""
+    transformers = import_transformers()
     if config.get("model_type") is None:
         raise ConfigError(f"model config '{path}' has no model_type; use the config.json of a transformers model")
-    kind, causal = str(config["model_type"]), auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
-    encoders = auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES.keys() - auto.MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING_NAMES.keys()
-    if kind not in causal or kind in _BIDIRECTIONAL or (kind in encoders and config.get("is_decoder") is not True):
-        hint = "" if kind in auto.MODEL_MAPPING_NAMES or kind in causal else suggest(kind, causal)
+    kind = str(config["model_type"])
+    where = f"model config '{path}' is of type '{kind}'"
+    if kind not in transformers.CONFIG_MAPPING:
+        if has_custom_code:
+            raise ConfigError(
+                f"{where}, which requires custom code (auto_map), and such code is never run; choose a model that "
+                "transformers supports natively (often published with the suffix -hf), or upgrade transformers"
+            )
+        hint = suggest(kind, transformers.CONFIG_MAPPING.keys())
         raise ConfigError(
-            f"model config '{path}' is of type '{kind}'{hint}, not a causal language model that transformers supports; "
-            "upgrade transformers, or use a type such as llama"
+            f"{where}{hint}, which transformers {transformers.__version__} does not know; upgrade transformers"
+        )
+    if not _is_causal(config):
+        raise ConfigError(
+            f"{where}, not a causal language model that transformers can train on text alone; choose a model for text "
+            "generation, such as one of type llama, qwen3 or gemma3"
         )
 
 
-def _asks_for_code(value: Any) -> bool:
-    if isinstance(value, dict):
-        return "auto_map" in value or any(_asks_for_code(inner) for inner in value.values())
-    return False
+def _is_causal(config: dict[str, Any]) -> bool:
+    from transformers.models.auto import modeling_auto as auto
+
+    causal = auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+    if config["model_type"] not in causal.keys() | auto.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES.keys():
+        return False
+    text = text_settings(config)
+    if text.model_type not in causal or text.model_type in _BIDIRECTIONAL:
+        return False
+    if getattr(text, "use_bidirectional_attention", None) in (True, "all"):  # an embedding model
+        return False
+    encoders = auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES.keys() - auto.MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING_NAMES.keys()
+    return text.model_type not in encoders or getattr(text, "is_decoder", None) is True

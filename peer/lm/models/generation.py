@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from transformers import TopPLogitsWarper
 
-from peer.lm.models.causal_lm import quiet_transformers
+from peer.lm.models.configs import quiet_transformers
 from peer.lm.models.tokenizer import Tokenizer
 
 INCOMPLETE = "\N{REPLACEMENT CHARACTER}"

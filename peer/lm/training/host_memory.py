@@ -178,8 +178,7 @@ def export_need(run: Manifest, from_swarm: bool, has_gpu: bool, merge: bool = Fa
         ConfigError: If the model cannot be built.
     """
     model = _ModelSize.of(run)
-    vocabulary = getattr(causal_lm.config_settings(run.config).get_text_config(), "vocab_size", 0)
-    logit_bytes = 3 * 4 * vocabulary * max(MICRO_TOKENS["cpu"], run.data.sequence_length)
+    logit_bytes = 3 * 4 * run.shape.vocabulary * max(MICRO_TOKENS["cpu"], run.data.sequence_length)
     dtype = run.lora.inference_dtype if run.lora else torch.float32
     parts = {
         "program": PROCESS_BYTES + has_gpu * GPU_RUNTIME_BYTES,

@@ -22,7 +22,7 @@ from torch import Tensor
 from peer.lm.data.sampler import batches_by_size
 from peer.lm.device import Backend
 from peer.lm.manifest import Manifest
-from peer.lm.models import causal_lm
+from peer.lm.models import configs
 from peer.lm.models.loss import PLAIN_DECODERS, chunk_tokens
 from peer.lm.optim.config import InnerConfig
 from peer.lm.training.gpu_memory import claim_share
@@ -129,14 +129,14 @@ def pass_bytes(config: dict[str, Any], shapes: Shapes, tokens: int, dtype: torch
         checkpointing: Whether gradient checkpointing is enabled. If True, each layer saves only its float32 input, and
             the activations of the layer being recomputed are counted twice.
     """
-    model = causal_lm.config_settings(config).get_text_config()
-    layers, width, vocabulary = (getattr(model, key, 0) for key in ("num_hidden_layers", "hidden_size", "vocab_size"))
+    shape = configs.shape_of(config)
+    layers, width, vocabulary = shape.layers, shape.width, shape.vocabulary
     layer_bytes = LAYER_ACTIVATIONS * dtype.itemsize * width
     activation_bytes = 4 * width * layers + 2 * layer_bytes if checkpointing else layers * layer_bytes
     logit_bytes = 3 * 4 * vocabulary  # logits, log-probabilities and their gradients
     parameter_bytes = 4 if dtype is torch.float32 else 4 + dtype.itemsize
     loss_bytes = tokens * logit_bytes
-    if model.model_type in PLAIN_DECODERS and tokens > chunk_tokens(vocabulary):
+    if configs.text_settings(config).model_type in PLAIN_DECODERS and tokens > chunk_tokens(vocabulary):
         loss_bytes = chunk_tokens(vocabulary) * logit_bytes
         # Unless the output layer is frozen, the chunked loss also holds its gradient, and a chunk's contribution to it.
         if (vocabulary, width) in shapes.values():

@@ -49,13 +49,19 @@ def test_a_preset_has_the_size_in_its_name(millions: int) -> None:
     assert sum(map(torch.numel, model.parameters())) == pytest.approx(millions * 1e6, rel=0.015)
 
 
+@pytest.mark.parametrize("name", configs.preset_names())
+def test_the_shape_of_a_preset_is_what_transformers_reads(name: str) -> None:
+    config = configs.resolve_config(name)
+    assert configs.shape_of(config) == configs.shape_of(config | {"note": "no preset"})
+
+
 def test_changing_a_resolved_preset_does_not_change_the_next_one() -> None:
     configs.resolve_config("gpt-nano")["n_layer"] = 99
     assert configs.resolve_config("gpt-nano")["n_layer"] == 5
 
 
 def test_config_file_uses_the_adjacent_tokenizer_or_one_that_fits_its_vocabulary(tmp_path: Path) -> None:
-    large, small = {"vocab_size": 50257}, {"vocab_size": 50256}
+    large, small = LLAMA | {"vocab_size": 50257}, LLAMA | {"vocab_size": 50256}
     for model in ("new", "new/config.json"):
         assert configs.tokenizer_for(model, large, tmp_path) == "gpt2"
         assert configs.tokenizer_for(model, small, tmp_path) == "bytes"
@@ -90,8 +96,10 @@ def test_an_encoder_with_is_decoder_is_accepted(tmp_path: Path) -> None:
         ({"model_type": "xlnet"}, "type 'xlnet', not a causal language model"),
         ({"model_type": "lama"}, "upgrade transformers"),
         ({"hidden_size": 32}, "has no model_type"),
-        (LLAMA | {"auto_map": {"AutoModelForCausalLM": "evil.Model"}}, "requires custom code"),
-        (LLAMA | {"text_config": {"auto_map": {}}}, "requires custom code"),
+        ({"model_type": "custom", "auto_map": {"AutoModelForCausalLM": "evil.Model"}}, "requires custom code"),
+        ({"model_type": "gemma3_text", "use_bidirectional_attention": True}, "not a causal language model"),
+        ({"model_type": "qwen3_vl"}, "not a causal language model"),
+        ({"model_type": "clip"}, "not a causal language model"),
         ([1, 2], "not a JSON object"),
         ("x" * configs.CONFIG_SIZE_BYTES, "is too large"),
     ],
@@ -125,16 +133,15 @@ def test_a_misspelled_preset_or_model_type_gets_a_suggestion(tmp_path: Path) -> 
         configs.resolve_config(str(write(tmp_path, LLAMA | {"model_type": "lama"})))
 
 
-def test_kernel_names_are_dropped(tmp_path: Path) -> None:
+def test_custom_code_and_kernel_names_are_dropped(tmp_path: Path) -> None:
     """transformers would download these kernels from the Hub and run their code."""
     kernels = {"attn_implementation": "some/kernel", "_attn_implementation": "some/kernel", "use_kernels": True}
+    kernels |= {"auto_map": {"AutoModelForCausalLM": "evil.Model"}}
     path = write(tmp_path, LLAMA | kernels | {"text_config": {"_attn_implementation": "some/kernel"}})
     assert configs.resolve_config(str(path)) == LLAMA | {"text_config": {}}
 
 
 def test_presets_resolve_without_torch_and_transformers() -> None:
-    code = (
-        "import sys; from peer.lm.models.configs import resolve_config; resolve_config('gpt-125m'); print(*sys.modules)"
-    )
+    code = "import sys; from peer.lm.models.configs import *; shape_of(resolve_config('gpt-125m')); print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert not {"torch", "transformers"} & set(done.stdout.split())
