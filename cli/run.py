@@ -388,7 +388,7 @@ def show(**flags: Any) -> None:
 
     found = _ask_own_peer(home, run) or []
     if not found and (bootstraps or not store.current.version):
-        found = _connect(bootstraps, run, work)
+        found = _connect(flags, bootstraps, run, work)
     elif not found:
         logger.info("no bootstrap address is known yet, so only the locally stored amendment is shown")
     click.echo(f"run {run.run_id} ({run.name}); {counted(len(found), 'peer')} connected")
@@ -415,11 +415,13 @@ def _check_ranges(rounds: int | None, lr: float | None, finish_in: int | None) -
             raise ConfigError(f"invalid value {value} for {flag}: expected a number from {low} to {high}")
 
 
-def _connect(bootstraps: Sequence[str], run: Run, work: Callable[[Network], Awaitable[T]]) -> T:
+def _connect(flags: dict[str, Any], bootstraps: Sequence[str], run: Run, work: Callable[[Network], Awaitable[T]]) -> T:
     from peer.net.client import ClientOptions, client_session
 
+    # Without a bootstrap node, the addresses are those of peers, including the local one, which may all have stopped.
+    options = ClientOptions(bootstraps, secret=run.link().secret, may_be_offline=not Config.load(flags).bootstrap)
     with activity("asking the swarm"):
-        return client_session(ClientOptions(bootstraps, secret=run.link().secret), work)
+        return client_session(options, work)
 
 
 async def _find_peers(network: Network, run: Run) -> list[Member]:
@@ -462,6 +464,7 @@ def _publish(
     key, own_id = organizer.organizer_key(home, run), organizer.own_peer_id(home)
     click.get_current_context().with_resource(organizer.amendment_lock(home))
     store = AmendmentStore(run, home.amendment(run.run_id))
+    has_finished = home.events.exists() and read_status(home).state == "finished"
 
     def sign(connected: Sequence[Member], confirmed: bool) -> None:
         old = organizer.draft_amendment(run, store.current, confirmed, start_over)
@@ -471,7 +474,7 @@ def _publish(
         click.echo(f"{summary}. Run {run.run_id[:8]} ({run.name}) {terms}.")
         if old.decay and not new.decay:
             click.echo(f"The early finish at round {old.decay.end} has been canceled.")
-        if not (confirmed or home.is_running):
+        if not (confirmed or home.is_running or has_finished):
             click.echo(
                 "No peer responded, so this change is based on the last saved amendment. If the run was amended "
                 "elsewhere in the meantime, only one of the changes takes effect. Check again when peers are online."
@@ -490,7 +493,7 @@ def _publish(
     if known := _ask_own_peer(home, run):  # That peer has the latest amendment, and passes the new one on.
         sign(known, len(known) > 1)
     elif bootstraps:
-        published = _connect(bootstraps, run, work)
+        published = _connect(flags, bootstraps, run, work)
     else:
         sign((), False)
     if needs_own_peer and home.paused_s is not None:
@@ -502,6 +505,11 @@ def _publish(
         )
     elif home.is_library:
         click.echo(f"The change takes effect once the local peer is connected; {home.start_advice}.")
+    elif has_finished:
+        click.echo(
+            "The run has finished, and the change takes effect when the local peer starts again. To continue, start it "
+            f"before any other peer: peer join{home.option}"
+        )
     else:
         started = not flags["run"] or os.path.exists(home.manifest)
         options = ("" if started else f" --run {shlex.quote(flags['run'])}") + home.option

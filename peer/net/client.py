@@ -36,6 +36,7 @@ class ClientOptions(Endpoint):
         known_peers_file: File in which to save the addresses of discovered DHT nodes. An existing file is not
             overwritten.
         ports_of: Home folder from which to load previously used ports if `port` is 0.
+        may_be_offline: Whether it is normal that no node answers, so that no warning is logged.
     """
 
     is_client = True
@@ -44,6 +45,7 @@ class ClientOptions(Endpoint):
     identity: Identity | None = None
     known_peers_file: Path | None = None
     ports_of: Path | None = None
+    may_be_offline: bool = False
     port_mapping: bool = field(default=False, kw_only=True)
 
     @property
@@ -80,7 +82,7 @@ async def connect(options: ClientOptions) -> AsyncIterator[Network]:
         network = InternetNetwork(identity, folder, options, options.limits)
         try:
             await network.start(refuse_stream)
-            if network.is_isolated:
+            if network.is_isolated and not options.may_be_offline:
                 logger.warning("cannot reach the swarm, and retrying: %s", describe_isolation(network))
             yield network
         finally:

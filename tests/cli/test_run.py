@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -30,7 +31,8 @@ from peer.run.amendment_store import AmendmentStore
 from peer.run.organizer import resolve_peer_id
 from peer.system import files
 from peer.system.home import Home
-from tests.support.process_swarm import DEADLINE_S
+from tests.support.memory_swarm import CORPUS
+from tests.support.process_swarm import DEADLINE_S, run_peer
 
 NODE = "/ip4/203.0.113.5/tcp/7700/p2p/12D3KooWP9TBWwJ4zU7iGMT7ZwaFK8MoTgYqcCLtKdFumW6AfJ2Z"
 BEN, CAT = (Identity(bytes([number]) * 32).peer_id for number in (2, 3))
@@ -357,3 +359,13 @@ def test_a_link_can_be_piped_in() -> None:
         click.echo(JoinLink.parse(link).run_id)
 
     assert CliRunner().invoke(show_link, ["-"], input=f"{JoinLink('ab' * 16)}\n").output == "ab" * 16 + "\n"
+
+
+@pytest.mark.realtime
+def test_amending_a_finished_run_warns_of_nothing_and_prints_the_command_that_continues_it() -> None:
+    run_peer("join", "--model", "gpt-nano", "--data", CORPUS, "--tokens", "20000", "--home", "home", "--no-lan")
+    amended = run_peer("run", "amend", "--tokens", "30000", "--home", "home")
+    assert amended.stderr == ""
+    run_peer(*shlex.split(amended.stdout.rpartition(": peer ")[2]))
+    saved = checkpoint_list.newest(Path("home"))
+    assert saved and saved.tokens >= 30000
