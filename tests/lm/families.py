@@ -78,10 +78,10 @@ class Family:
     def chat_template(self) -> str:
         return Path(str(distribution("trl").locate_file(f"trl/chat_templates/{self.template}.jinja"))).read_text()
 
-    def load(self, folder: Path, dtype: torch.dtype = torch.float32) -> Any:
+    def load(self, folder: Path, dtype: torch.dtype = torch.float32, **options: Any) -> Any:
         """Load a folder with the class that the publisher names, and fail if a tensor is missing."""
         model, report = getattr(transformers, self.architecture).from_pretrained(
-            folder, dtype=dtype, output_loading_info=True
+            folder, dtype=dtype, output_loading_info=True, **options
         )
         assert not report["missing_keys"] and not report["mismatched_keys"], report
         return model

@@ -2,15 +2,27 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
+import numpy as np
+import peft
 import pytest
 import torch
-from transformers import AutoTokenizer
+from datasets import Dataset
+from torch import nn
+from transformers import AutoTokenizer, BitsAndBytesConfig
+from trl import SFTConfig, SFTTrainer
 
+from peer.lm.device import Backend
 from peer.lm.manifest import Manifest
-from peer.lm.models import causal_lm
+from peer.lm.models import causal_lm, quantization
 from peer.lm.models.configs import ModelShape
+from peer.lm.models.lora import LoraConfig
+from peer.lm.models.packing import IGNORE_INDEX, START, UNLABELED, Ids, pack
+from peer.lm.training.gradient_accumulation import GradientAccumulator
+from peer.lm.training.host_memory import training_need
 from tests.lm.families import FAMILIES, VOCABULARY, WIDTH, Family, read_tensors
 
 pytestmark = pytest.mark.slow
@@ -57,6 +69,114 @@ def test_only_the_text_model_is_loaded_and_it_has_the_published_logits(family: F
 
 
 # The first loss
+
+RANK = 4
+LENGTHS = (19, 14, 23, 17, 21)
+"""Lengths of the conversations in the first batch. They exceed the sliding windows, and fill two windows."""
+
+
+def training_model(base: Path, method: str) -> nn.Module:
+    """Load a model as a daemon does. Adapters get random values, as if they had been trained."""
+    run = Manifest.preset(str(base))
+    if method == "all":
+        return causal_lm.read_weights(base, run.config)
+    lora = LoraConfig(rank=RANK, load_in_4bit=method == "qlora", files=())
+    model, generator = lora.load(base, run.config, torch.float32), torch.Generator().manual_seed(0)
+    for weight in causal_lm.trained_parameters(model).values():
+        weight.data.normal_(0, 0.05, generator=generator)
+    return model
+
+
+def published_name(family: Family, name: str) -> str:
+    return name.replace("model.", "model.language_model.", 1) if family.is_multimodal else name
+
+
+def reference_model(family: Family, base: Path, method: str, ours: nn.Module) -> Any:
+    """Load the publisher's class with transformers, and let peft add adapters with the same values as `ours`."""
+    if method == "all":
+        return family.load(base)
+    options = {}
+    if method == "qlora":
+        skipped = ["lm_head", "model.layers.0.mixer.out_proj"]  # Mamba's kernels read the latter's weight directly.
+        options["quantization_config"] = BitsAndBytesConfig(
+            load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True, llm_int8_skip_modules=skipped
+        )
+    model = family.load(base, **options)
+    weights = {published_name(family, name): each for name, each in causal_lm.trained_parameters(ours).items()}
+    targets = sorted({name.partition(".lora_")[0] for name in weights})
+    model = peft.get_peft_model(model, peft.LoraConfig(r=RANK, lora_alpha=32, target_modules=targets))
+    assert not model.get_base_model().load_state_dict(weights, strict=False).unexpected_keys
+    return model
+
+
+def step_with_trl(model: Any, base: Path, rows: list[dict[str, list[int]]], folder: Path) -> float:
+    """Return the loss that SFTTrainer computes for one padded batch, and leave its gradients in the model."""
+    arguments = SFTConfig(str(folder), use_cpu=True, bf16=False, report_to=[])
+    arguments.dataset_kwargs = {"skip_prepare_dataset": True}
+    tokenizer = AutoTokenizer.from_pretrained(base, trust_remote_code=False)
+    trainer = SFTTrainer(model, arguments, train_dataset=Dataset.from_list(rows), processing_class=tokenizer)
+    loss = trainer.compute_loss(trainer.model.train(), trainer.data_collator(rows))
+    loss.backward()
+    return float(loss.item())
+
+
+def first_batch(kind: str) -> tuple[Ids, list[dict[str, list[int]]]]:
+    """Return the same tokens as peerloom's windows and as TRL's rows."""
+    random = np.random.default_rng(0)
+    if kind == "text":
+        windows = random.integers(10, 256, (2, 33))
+        return windows, [{"input_ids": each, "labels": each} for each in windows.tolist()]
+    rows, flagged = [], []
+    for length in LENGTHS:
+        ids, is_prompt = random.integers(10, 256, length), np.arange(length) < length // 2
+        rows.append({"input_ids": ids.tolist(), "labels": np.where(is_prompt, IGNORE_INDEX, ids).tolist()})
+        flagged.append(ids | UNLABELED * is_prompt | START * (np.arange(length) == 0))
+    return np.stack([window for window, _ in pack(enumerate(flagged), 64)]).astype(np.int64), rows
+
+
+@pytest.mark.parametrize(("method", "kind"), [("all", "chats"), ("all", "text"), ("lora", "chats"), ("qlora", "chats")])
+def test_the_first_loss_and_its_gradients_equal_those_of_trl(
+    family: Family, base: Path, method: str, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("peer.lm.models.loss.CHUNK_LOGITS", 16 * VOCABULARY)
+    # This turns on activation checkpointing for adapters.
+    monkeypatch.setattr("peer.lm.training.gradient_accumulation.MAX_CPU_ADAPTER_TOKENS", 0)
+    ours, (windows, rows) = training_model(base, method), first_batch(kind)
+    theirs = reference_model(family, base, method, ours)
+    named = dict((theirs if method == "all" else theirs.get_base_model()).named_parameters())
+    expected = step_with_trl(theirs, base, rows, tmp_path)
+    backend = Backend(torch.device("cpu"), torch.float32)
+    found = GradientAccumulator(ours, backend, len(windows), windows.shape[1] - 1).accumulate(windows)
+    assert found is not None
+    # TRL also feeds the last token of a text to the model, where it counts in the load-balancing loss.
+    tolerance = 1e-3 if kind == "text" and "router_aux_loss_coef" in family.config else 1e-5
+    assert found.item() == pytest.approx(expected, rel=tolerance / 10)
+    for name, weight in causal_lm.trained_parameters(ours).items():
+        gradient = named[published_name(family, name)].grad
+        assert weight.grad is not None and weight.grad.any(), name
+        assert torch.dist(weight.grad, gradient) < 10 * tolerance * torch.linalg.vector_norm(gradient), name
+
+
+def test_adapters_cover_the_linear_layers_of_the_text_model(family: Family, base: Path) -> None:
+    theirs = family.load(base)
+    decoder = theirs.model.language_model if family.is_multimodal else theirs.model
+    linear = {f"model.{name}" for name, each in decoder.named_modules() if isinstance(each, nn.Linear)}
+    adapted = {name.partition(".lora_")[0] for name in causal_lm.trained_parameters(training_model(base, "lora"))}
+    assert adapted == {name for name in linear if not name.endswith("mixer.out_proj")}
+
+
+def test_the_memory_estimate_covers_the_weights_in_4_bits(base: Path) -> None:
+    lora = LoraConfig(rank=RANK, load_in_4bit=True, files=())
+    run = replace(Manifest.preset(str(base)), lora=lora)
+    model = lora.load(base, run.config, torch.bfloat16)
+    packed = sum(2 * each.numel() for each in model.parameters() if each.dtype is torch.uint8)
+    assert packed == quantization.count_quantized(run.build_on_meta()) > 0
+    estimate = training_need(run, Backend(torch.device("cpu"), torch.bfloat16)).parts["weights"]
+    dequantized_bytes = 4 * max(each.numel() for each in model.parameters() if each.dtype is torch.uint8)
+    assert estimate == pytest.approx(sum(each.nbytes for each in model.parameters()) + dequantized_bytes, rel=0.03)
+    windows, _ = first_batch("chats")
+    loss = GradientAccumulator(model, Backend(torch.device("cpu"), torch.bfloat16), 2, 64).accumulate(windows)
+    assert loss is not None and loss.isfinite()
 
 
 # Exports

@@ -210,8 +210,9 @@ def read_weights(
     folder = hub.local_folder(folder)
     check_folder(folder, config)
     is_multimodal = configs.is_multimodal(config)
+    empty = build_on_meta(config)
     with quiet_transformers():
-        options = quantization.loading_options(dtype, quantize_on) if quantize_on else {}
+        options = quantization.loading_options(empty, dtype, quantize_on) if quantize_on else {}
         try:
             found: Any = import_transformers().AutoModelForCausalLM.from_pretrained(
                 folder,
@@ -232,7 +233,7 @@ def read_weights(
             raise ConfigError(f"'{folder}' cannot be read: {why}; download it again, or run git lfs pull") from error
     model: nn.Module
     model, report = found
-    expected = dict(build_on_meta(config).named_parameters())
+    expected = dict(empty.named_parameters())
     unexpected = [name for name in report["unexpected_keys"] if not _OLD_BUFFERS.search(name)]
     if is_multimodal:  # Only the tensors of the other towers may be left over.
         parts = {tuple(name.split(".")[:2]) for name in expected}

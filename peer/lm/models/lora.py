@@ -25,7 +25,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 from peer.errors import ConfigError
-from peer.lm.models import causal_lm, hub, quantization
+from peer.lm.models import causal_lm, hub, layers, quantization
 from peer.lm.models.hub_client import reason
 from peer.lm.models.redistribution import Serving, choose_serving
 
@@ -41,7 +41,7 @@ MAX_FLOAT32_BYTES = 2**31
 
 @dataclass(frozen=True, kw_only=True)
 class LoraConfig:
-    """The [lora] section of a manifest. An adapter is added to every linear layer except the output head.
+    """The [lora] section of a manifest. Adapters are added to the `peer.lm.models.layers.adaptable_layers`.
 
     Attributes:
         rank: Rank of the adapters.
@@ -115,13 +115,15 @@ class LoraConfig:
         """
         import peft  # peft is imported lazily to reduce startup time.
 
-        config = peft.LoraConfig(r=self.rank, lora_alpha=self.alpha, target_modules="all-linear", task_type="CAUSAL_LM")
+        targets = layers.adaptable_layers(model)
+        config = peft.LoraConfig(r=self.rank, lora_alpha=self.alpha, target_modules=targets, task_type="CAUSAL_LM")
         try:
             # Suppress peft's warning that the weight matrices of GPT-2 are transposed.
             with warnings.catch_warnings(action="ignore"):
                 peft.inject_adapter_in_model(config, model)
         except ValueError as error:
             raise ConfigError(f"peft cannot adapt this model ({reason(error)}); omit --lora") from error
+        config.target_modules = set(targets)  # peft shortens the names to suffixes, which would also match experts.
         for name, weight in causal_lm.trained_parameters(model).items():
             owner, _, key = name.rpartition(".")
             setattr(model.get_submodule(owner), key, nn.Parameter(torch.zeros_like(weight, dtype=torch.float32)))

@@ -18,7 +18,8 @@ START, UNLABELED = 1 << 29, 1 << 30
 """Token flags: `START` marks the first token of a conversation, and `UNLABELED` excludes a token from the loss."""
 
 IGNORE_INDEX = -100
-PADDING = np.array([UNLABELED], np.uint32)
+PADDING_ID = 0
+PADDING = np.array([PADDING_ID | UNLABELED], np.uint32)
 
 _MAX_DROPPED = 1000
 

@@ -1,6 +1,7 @@
 """Store a frozen model in 4 bits with bitsandbytes, as in QLoRA (arXiv:2305.14314).
 
-The linear layers, except for the output head, use the NF4 data type with double quantization.
+The linear layers use the NF4 data type with double quantization, except for the output head and the layers that Mamba's
+kernels read directly. Embeddings and the stacked weights of a mixture of experts are not linear layers.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import torch
 from torch import nn
 
 from peer.errors import ConfigError
+from peer.lm.models import layers
 from peer.system.installation import package_command
 
 BYTES_PER_WEIGHT = 1 / 2 + 1 / 64 + 4 / (64 * 256)
@@ -28,8 +30,10 @@ def require_bitsandbytes() -> None:
         )
 
 
-def loading_options(dtype: torch.dtype, device: torch.device) -> dict[str, Any]:
+def loading_options(model: nn.Module, dtype: torch.dtype, device: torch.device) -> dict[str, Any]:
     """Return the arguments that make ``from_pretrained`` quantize each weight on `device` as it is read.
+
+    `model` is an unquantized model of the same architecture, and may be on the meta device.
 
     Raises:
         ConfigError: If bitsandbytes is not installed.
@@ -38,7 +42,11 @@ def loading_options(dtype: torch.dtype, device: torch.device) -> dict[str, Any]:
     from transformers import BitsAndBytesConfig
 
     config = BitsAndBytesConfig(
-        load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True, bnb_4bit_compute_dtype=dtype
+        load_in_4bit=True,
+        bnb_4bit_quant_type="nf4",
+        bnb_4bit_use_double_quant=True,
+        bnb_4bit_compute_dtype=dtype,
+        llm_int8_skip_modules=skipped_layers(model),
     )
     return {"quantization_config": config, "device_map": {"": device}}
 
@@ -83,15 +91,27 @@ def round_weights(model: nn.Module) -> None:
         matrix.copy_(functional.dequantize_4bit(packed, state))
 
 
-def _linear_layers(model: Any) -> list[Any]:
+def skipped_layers(model: Any) -> list[str]:
+    """Return the names of the linear layers that are not quantized, as ``llm_int8_skip_modules`` takes them."""
+    from transformers.quantizers.base import HfQuantizer
+
+    usual = HfQuantizer.get_modules_to_not_convert(model, None, model._keep_in_fp32_modules)
+    return sorted({*usual, *layers.fused_layers(model)})
+
+
+def count_quantized(model: nn.Module) -> int:
+    """Count the frozen parameters of an unquantized model that loading it in 4 bits would quantize."""
+    return sum(each.weight.numel() for each in _linear_layers(model) if not each.weight.requires_grad)
+
+
+def _linear_layers(model: nn.Module) -> list[Any]:
     """Return the layers that transformers quantizes."""
     from transformers.pytorch_utils import Conv1D
-    from transformers.quantizers.base import HfQuantizer
     from transformers.quantizers.quantizers_utils import should_convert_module
 
-    skipped = HfQuantizer.get_modules_to_not_convert(model, None, model._keep_in_fp32_modules)
-    layers = {name: each for name, each in model.named_modules() if type(each) in (nn.Linear, Conv1D)}
-    return [each for name, each in layers.items() if should_convert_module(name, skipped)]
+    skipped = skipped_layers(model)
+    linear = {name: each for name, each in model.named_modules() if type(each) in (nn.Linear, Conv1D)}
+    return [each for name, each in linear.items() if should_convert_module(name, skipped)]
 
 
 # On some CPUs, importing bitsandbytes warns that the optional package for the kernel disabled above is missing.

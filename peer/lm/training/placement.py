@@ -23,7 +23,7 @@ from peer.lm.data.sampler import batches_by_size
 from peer.lm.device import Backend
 from peer.lm.manifest import Manifest
 from peer.lm.models import configs
-from peer.lm.models.loss import PLAIN_DECODERS, chunk_tokens
+from peer.lm.models.loss import PLAIN_HEADS, chunk_tokens
 from peer.lm.optim.config import InnerConfig
 from peer.lm.training.gpu_memory import claim_share
 from peer.replica.state import offloaded_copy
@@ -136,7 +136,7 @@ def pass_bytes(config: dict[str, Any], shapes: Shapes, tokens: int, dtype: torch
     logit_bytes = 3 * 4 * vocabulary  # logits, log-probabilities and their gradients
     parameter_bytes = 4 if dtype is torch.float32 else 4 + dtype.itemsize
     loss_bytes = tokens * logit_bytes
-    if configs.text_settings(config).model_type in PLAIN_DECODERS and tokens > chunk_tokens(vocabulary):
+    if configs.text_settings(config).model_type in PLAIN_HEADS and tokens > chunk_tokens(vocabulary):
         loss_bytes = chunk_tokens(vocabulary) * logit_bytes
         # Unless the output layer is frozen, the chunked loss also holds its gradient, and a chunk's contribution to it.
         if (vocabulary, width) in shapes.values():

@@ -13,16 +13,18 @@ from benchmarks.step import PeakMemory, trace_pass
 from peer.lm.models import causal_lm
 from peer.lm.models.configs import resolve_config
 from peer.lm.models.loss import PLAIN_DECODERS, NextTokenLoss, fuse_rms_norms
+from peer.lm.models.packing import IGNORE_INDEX
 
 TOKENS = torch.randint(64, (3, 13), generator=torch.Generator().manual_seed(0))
 SMALL = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "num_attention_heads": 2, "head_dim": 8}
-SMALL |= {"vocab_size": 64}
+SMALL |= {"vocab_size": 64, "pad_token_id": None}
 CASES: list[tuple[str, dict[str, Any]]] = [
     *((kind, {"tie_word_embeddings": tied}) for kind in PLAIN_DECODERS for tied in (False, True)),
     ("mistral", {"sliding_window": 11}),
     ("mistral", {"sliding_window": 12}),
     ("qwen3", {"use_sliding_window": True, "sliding_window": 4, "max_window_layers": 0}),
     ("granite", {"logits_scaling": 4.0}),
+    ("gemma3_text", {"final_logit_softcapping": 1.0, "sliding_window": 4}),
     ("gemma2", {"final_logit_softcapping": 1.0, "attn_logit_softcapping": None}),
 ]
 
@@ -67,6 +69,35 @@ def test_loss_and_gradients_match_the_model(small_chunks: None, kind: str, chang
 def test_mixed_precision_is_accurate_to_its_dtype(small_chunks: None, dtype: torch.dtype, tolerance: float) -> None:
     model = build("qwen3")
     assert_matches(model, NextTokenLoss(model), dtype, tolerance)
+
+
+MAMBA = {"mamba_n_heads": 4, "mamba_d_head": 8, "mamba_d_state": 4, "mamba_chunk_size": 8, "num_hidden_layers": 2}
+
+
+@pytest.mark.parametrize(
+    ("kind", "changes"),
+    [
+        ("gemma3_text", {"sliding_window": 4}),
+        ("mixtral", {"num_local_experts": 4}),
+        # This config has a weight for the load-balancing loss, but no experts.
+        ("granitemoehybrid", MAMBA | {"layer_types": ["mamba", "attention"], "num_local_experts": 0}),
+    ],
+)
+def test_packed_sequences_of_any_lengths_are_independent_and_little_padding_is_added(
+    kind: str, changes: dict[str, Any]
+) -> None:
+    model, lengths, sizes = build(kind, **changes), [2, 20, 1, 3, 2, 8], list[int]()
+    inputs, targets = TOKENS[:, :-1].flatten(), TOKENS[:, 1:].flatten().clone()
+    targets[22] = IGNORE_INDEX  # The third sequence has no labels.
+    pairs = [(x[None], y[None]) for x, y in zip(inputs.split(lengths), targets.split(lengths), strict=True)]
+    expected = sum(causal_lm.loss(model, x, y) * y.numel() for x, y in pairs if y.numel() > 1) / 35
+    embeddings = model.get_submodule("model.embed_tokens")
+    embeddings.register_forward_pre_hook(lambda _, arguments: sizes.append(arguments[0].numel()))
+    batch = inputs[None], targets[None], torch.cat([torch.arange(each) for each in lengths])[None]
+    with torch.no_grad():
+        torch.testing.assert_close(NextTokenLoss(model)(*batch), expected)
+    assert len(sizes) < 5 and sum(sizes) <= 1.5 * len(inputs)
+    assert (NextTokenLoss(model)(*batch) > expected + 1e-4) == (kind == "mixtral")  # the load-balancing loss
 
 
 @pytest.mark.slow
