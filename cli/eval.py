@@ -72,7 +72,7 @@ def command(
     data_home = home if found.round is None else model  # `round` is set only for models loaded from a home
     run = found.run if data else with_validation_data(found.run, data_home or HOME)
     text = heldout_text(run, found.tokenizer, data, found.cache, tokens)
-    length = max(1, min(found.run.data.sequence_length, len(text) - 1))
+    length = max(1, min(run.data.sequence_length, len(text) - 1))
     result = evaluate(found.model, text, found.tokenizer, length, where, tokens)
     name = data or run.data.description
     facts: dict[str, Any] = {

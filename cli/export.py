@@ -171,7 +171,7 @@ def _verifier(run: Manifest, config: Config, home: Home | None, data: str | None
             text = heldout_text(local, run.load_tokenizer(), data, home.cache if home else None, verified_tokens(run))
         name = describe_data([data]) if data else f"the validation set of {describe_data(local.data.corpus)}"
         download_base(run, config, home)
-        return Verifier(run, text, name, device)
+        return Verifier(run, text, name, device, local.data.sequence_length)
     except PeerError as error:
         if data:
             raise

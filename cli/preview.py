@@ -43,7 +43,7 @@ def command(count: int, **flags: Any) -> None:
     """
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     config = Config.load(flags)
-    from peer.lm.daemon.run_data import select_data  # Imported lazily because torch is slow to load.
+    from peer.lm.daemon.run_data import select_data, with_own_batch  # Imported lazily because torch is slow to load.
     from peer.lm.data.loader import SourceLoader
     from peer.lm.data.preview import describe_example
     from peer.lm.manifest import Manifest
@@ -53,7 +53,9 @@ def command(count: int, **flags: Any) -> None:
     else:
         run = Manifest.choose(config.run, config.model, init=config.init)
     tokenizer = run.load_tokenizer()
-    loader = SourceLoader(tokenizer, run.data.sequence_length, run.shards, run.seed, cache=None)
-    for source in select_data(config, run).train:
+    data = select_data(config, run)
+    length = with_own_batch(run, data, cache=None).data.sequence_length
+    loader = SourceLoader(tokenizer, length, run.shards, run.seed, cache=None)
+    for source in data.train:
         for number, tokens in enumerate(loader.examples(source, count), start=1):
             click.echo(f"Example {number} of '{source}' has {describe_example(tokens, tokenizer)}\n")

@@ -10,7 +10,7 @@ from peer.events import TaskInfo
 from peer.lm.daemon.config import Config
 from peer.lm.daemon.run_data import DEFAULT_EPOCHS
 from peer.lm.data import source
-from peer.lm.manifest import Manifest
+from peer.lm.manifest import DataConfig, Manifest
 from peer.lm.training.trainer import Trainer
 from peer.monitoring.status import Status
 from peer.replica.checkpoints.retention import default_budget
@@ -55,13 +55,16 @@ def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo)
     link = "(--max-upload)" if config.max_upload else f"for every {rate(EXAMPLE_BITS_PER_S)} of upload bandwidth"
     is_streamed = any(each.dataset for each in source.parse(config.data or run.data.corpus))
     own = f"; this peer reads {', '.join(config.data)}" if config.data else ""
-    batch = f"{counted(run.data.batch, 'sequence')} of {run.data.sequence_length:,} tokens"
+    batch = _describe_batch(run.data)
+    if trainer.data != run.data:
+        batch += f"; to fit its data, this peer uses {_describe_batch(trainer.data)}"
     steps = -(-run.tokens // run.tokens_per_step) if run.tokens else 0
     total_time = f", after {duration(run.rounds * run.round_seconds)}" if run.round_seconds and not run.tokens else ""
     rows = {
         "model": f"{run.model}, {quantity(parameters)} parameters{adapters}, {run.inner.optimizer}",
         "data": run.data.description + (f", about {quantity(corpus // (run.peers or 1))} tokens" if corpus else own),
-        "held out": trainer.split,
+        "held out": trainer.reader.split,
+        "unused": trainer.reader.problems,
         "length": Amendment().describe_end(run.rounds, run.tokens) + total_time,
         "steps": f"{steps:,} in all, each on {batch}" if steps else f"each on {batch}",
         "memory": f"needs about {size(info.memory_bytes)} of {size(memory.installed_bytes())} of RAM",
@@ -70,12 +73,24 @@ def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo)
         + ("; the data downloads about 3 bytes per token" if is_streamed else "")
         + (f"; quota {size(config.quota)} per month" if config.quota else ""),
     }
-    logger.info("plan:\n%s", "\n".join(f"  {name:<8} {text}" for name, text in rows.items()))
+    logger.info("plan:\n%s", "\n".join(f"  {name:<8} {text}" for name, text in rows.items() if text))
     if 0 < steps < MIN_STEPS:
         logger.warning(
             f"this run has only {counted(steps, 'step')}, so the model will learn little; start one with more data or "
             "more --epochs"
         )
+    peers = run.peers or 1
+    needed = (trainer.reader.tokens or 0) * peers
+    # The length of a run is planned from the organizer's data.
+    if run.is_pretrained and run.tokens and run.epochs and run.tokens < min(1.0, run.epochs / 2) * needed:
+        logger.warning(
+            f"this peer's share of the run covers only about {run.tokens / needed:.0%} of its data; for one full pass, "
+            f"ask the organizer to extend the run: peer run amend --tokens {needed}"
+        )
+
+
+def _describe_batch(data: DataConfig) -> str:
+    return f"{counted(data.batch, 'sequence')} of {data.sequence_length:,} tokens"
 
 
 class ProgressReporter:

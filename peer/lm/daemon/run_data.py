@@ -10,7 +10,7 @@ import hashlib
 import logging
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,7 +18,7 @@ from pathlib import Path
 from peer.errors import ConfigError
 from peer.lm.daemon.config import Config, RunInputs
 from peer.lm.data import source
-from peer.lm.data.batch_size import fit_batch
+from peer.lm.data.batch_size import MAX_LENGTH, CorpusSize, fit_batch, fit_own_batch
 from peer.lm.data.loader import SourceLoader, estimate_tokens, pin_commit
 from peer.lm.data.source import Pin, Source, find_files, unreadable
 from peer.lm.manifest import LENGTH_KEYS, Manifest
@@ -61,6 +61,12 @@ class DataSources:
     def validation(self) -> tuple[str, ...]:
         """Sources from which the validation set is drawn."""
         return self.corpus or self.train
+
+    @property
+    def own(self) -> tuple[str, ...]:
+        """The training sources that are not part of the run's corpus, or all of them if there are no others."""
+        shared = {each.location for each in source.parse(self.corpus)}
+        return tuple(each for each in self.train if Source.parse(each).location not in shared) or self.train
 
 
 def pin_files(where: str) -> Pin:
@@ -134,7 +140,7 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
         logger.info(f"--peers applies only to this peer; the others must also pass --peers {config.peers}")
     is_pinned = any(each.pin for each in source.parse(sources))
     if run.is_pretrained and config.data and not (config.run or is_pinned):
-        run = _with_fitted_batch(run, sources, cache)
+        run = _with_fitted_batch(run, sources, cache, fit_batch)
 
     @activity("measuring the corpus")
     def tokens_in(epochs: float) -> int:
@@ -158,13 +164,30 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
 
 
 @activity("measuring the corpus")
-def _with_fitted_batch(run: Manifest, sources: Sequence[str], cache: Path) -> Manifest:
+def _with_fitted_batch(
+    run: Manifest,
+    sources: Sequence[str],
+    cache: Path | None,
+    fit: Callable[[int, int, Sequence[CorpusSize], int], tuple[int, int]],
+) -> Manifest:
     loader = SourceLoader(run.load_tokenizer(), run.data.sequence_length, run.shards, run.seed, cache)
-    sizes = [size for each in source.parse(sources) if (size := loader.measure(each))]
+    sizes = [size for each in source.parse(sources) if (size := loader.measure(each, sample=cache is None))]
     if len(sizes) < len(sources):
         return run
-    batch, length = fit_batch(run.data.batch, run.data.sequence_length, sizes)
+    batch, length = fit(run.data.batch, run.data.sequence_length, sizes, run.shape.limit_length(MAX_LENGTH))
     return replace(run, data=replace(run.data, batch=batch, sequence_length=length))
+
+
+def with_own_batch(run: Manifest, data: DataSources, cache: Path | None) -> Manifest:
+    """Return a copy of a fine-tuning run whose batch is fitted to a peer's own data. It does not have the run's id.
+
+    Without a `cache` for the tokens, only a sample of the data is read.
+
+    Raises:
+        PeerError: If the data is unusable.
+    """
+    is_fitted = run.is_pretrained and data.train != data.corpus
+    return _with_fitted_batch(run, data.train, cache, fit_own_batch) if is_fitted else run
 
 
 def complete_run(config: Config, run: Manifest) -> Manifest:
@@ -226,8 +249,9 @@ def with_validation_data(run: Manifest, home: Path) -> Manifest:
     if config.data and not (manifest.exists() and Manifest.load(manifest).run_id == run.run_id):
         config = replace(config, data=())
     try:
-        return run.with_corpus(select_data(config, run).validation)
+        data = select_data(config, run)
     except MissingData as error:
         raise MissingData(
             f"{error}; select a home that has the data with --home, or evaluate on other text with --data FILE"
         ) from error
+    return (run if data.corpus else with_own_batch(run, data, Home(home).cache)).with_corpus(data.validation)

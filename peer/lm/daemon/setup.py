@@ -16,12 +16,12 @@ from torch import nn
 from peer.errors import ConfigError, PeerError
 from peer.events import TaskInfo
 from peer.lm.daemon.config import Config
-from peer.lm.daemon.run_data import select_data
+from peer.lm.daemon.run_data import select_data, with_own_batch
 from peer.lm.data.loader import Mixture, SourceLoader, estimate_tokens
 from peer.lm.data.sampler import Ints, heldout_batches
 from peer.lm.device import Backend, choose_backend, unused_gpu_warning
 from peer.lm.export.loading import load_weights
-from peer.lm.manifest import Manifest
+from peer.lm.manifest import DataConfig, Manifest
 from peer.lm.models import causal_lm
 from peer.lm.models.lora import is_adapter, read_adapter
 from peer.lm.training.gradient_accumulation import GradientAccumulator
@@ -69,28 +69,33 @@ def set_up_training(
         logger.warning("%s", warning)
     if backend.device.type == "cpu":
         (avoid_fragmentation if run.lora else keep_freed_memory)()
-    tokenizer, length = run.load_tokenizer(), run.data.sequence_length
-    causal_lm.check_tokenizer_fits(run.config, tokenizer.vocabulary_size, length)
+    tokenizer = run.load_tokenizer()
+    causal_lm.check_tokenizer_fits(run.config, tokenizer.vocabulary_size, run.data.sequence_length)
+    data = select_data(config, run)
+    fitted = with_own_batch(run, data, home.cache)
     info.processes = 1 if workers is None else workers.size
-    need = training_need(run, backend, info.processes, free_gpu_bytes(backend))
+    need = training_need(fitted, backend, info.processes, free_gpu_bytes(backend))
     info.memory_bytes = need.total_bytes
     if warning := need.check():
         logger.warning("%s", warning)
-    data = select_data(config, run)
-    loader = SourceLoader(tokenizer, length, run.shards, run.seed, home.cache)
+    loader = SourceLoader(tokenizer, fitted.data.sequence_length, run.shards, run.seed, home.cache)
     reader = loader.open(data.train)
-    gradients = _gradient_accumulator(config, run, home, backend, workers)
+    gradients = _gradient_accumulator(config, run, fitted.data, home, backend, workers)
     release_freed_memory()  # On a GPU, this includes the copy of the model that was built on the CPU.
     shapes = shapes_of(causal_lm.trained_parameters(gradients.model))
-    placement = place_state(run, backend, shapes, free_gpu_bytes(backend))
-    trainer = Trainer(run, gradients, reader, placement, info)
-    logger.info("training on %s (micro-batch %d, batch %d)", backend, gradients.micro_batch, run.data.batch)
+    placement = place_state(fitted, backend, shapes, free_gpu_bytes(backend))
+    trainer = Trainer(fitted, gradients, reader, placement, info)
+    logger.info("training on %s (micro-batch %d, batch %d)", backend, gradients.micro_batch, fitted.data.batch)
     if placement.reason:
         logger.info("%s", placement.reason)
     info.model = run.model
     info.dtype = str(backend.dtype).removeprefix("torch.")
     info.join_command = "peer join {}"
     info.install_command = installer_command()
+
+    # Losses on the run's corpus are comparable between peers only at the run's sequence length.
+    length = (run if data.corpus else fitted).data.sequence_length
+    validation_loader = replace(loader, length=length)
 
     def measure_corpus() -> None:
         with suppress(PeerError):  # Errors are ignored because the size is used only for display.
@@ -102,10 +107,12 @@ def set_up_training(
     measuring.join(CORPUS_SIZE_WAIT_S)
     validation_set = ValidationSet(
         trainer,
-        lambda: _validation_windows(reader if data.validation == data.train else loader.open(data.validation), length),
+        lambda: _validation_windows(
+            reader if data.validation == data.train else validation_loader.open(data.validation), length
+        ),
     )
     validation_set.windows(RESUMED_WAIT_S if checkpoint_list.newest(home.path) else NEW_WAIT_S)
-    return trainer, validation_set, PrivateSample(trainer, lambda: _private_windows(loader, data.validation))
+    return trainer, validation_set, PrivateSample(trainer, lambda: _private_windows(validation_loader, data.validation))
 
 
 def _validation_windows(reader: Mixture, length: int) -> Ints:
@@ -153,9 +160,9 @@ def _initial_model(config: Config, run: Manifest, home: Home) -> nn.Module:
 
 
 def _gradient_accumulator(
-    config: Config, run: Manifest, home: Home, backend: Backend, workers: WorkerGroup | None
+    config: Config, run: Manifest, data: DataConfig, home: Home, backend: Backend, workers: WorkerGroup | None
 ) -> GradientAccumulator:
-    batch, length = run.data.batch, run.data.sequence_length
+    batch, length = data.batch, data.sequence_length
     if run.lora:
         base = run.lora.find_base(run.base_cache, config.init)
         model = run.lora.load(base, run.config, backend.dtype, run.seed, backend.device)

@@ -27,6 +27,7 @@ from pyarrow.types import is_primitive
 
 from peer.errors import ConfigError
 from peer.lm.data.layouts import SURROGATE, BadRow, RecordReader, Row, join_names
+from peer.lm.data.row_count import RowCount
 from peer.lm.data.source import Content, File, Format, unreadable
 from peer.lm.models.chat import Conversation
 
@@ -69,6 +70,10 @@ class Unit:
     records: Callable[[], Iterator[Any]]
     parse: Callable[[Any], Row]
 
+    def head(self, count: int) -> Unit:
+        """Return a unit with only the first ``count`` records of this one."""
+        return Unit(self.name, lambda: itertools.islice(self.records(), count), self.parse)
+
     def rows(self, first: int = 0, step: int = 1) -> Iterator[tuple[int, Row]]:
         """Yield an (index, row) pair for every ``step``-th row, starting at index ``first``."""
         for index, record in itertools.islice(enumerate(self.records()), first, None, step):
@@ -99,16 +104,24 @@ class RowFilter:
     """Filters out the invalid and empty rows of a source.
 
     Attributes:
-        skipped: Number of skipped items by category ("rows" or "parts of files"). To limit log output, only the 1st,
-            10th, 100th, etc. item in each category is logged, and the first row with each reason.
+        valid: Number of rows that have passed.
+        skipped: Number of skipped items by category, such as "rows". To limit log output, only the 1st, 10th, 100th,
+            etc. item in each category is logged, and the first row with each reason.
         reasons: Number of skipped rows for each of the first few reasons.
     """
 
     def __init__(self, source: str) -> None:
+        self.valid = 0
         self.skipped = Counter[str]()
         self.reasons = Counter[str]()
         self._source = source
         self._kinds: set[type] = set()
+
+    @property
+    def count(self) -> RowCount:
+        """The valid and the skipped rows so far."""
+        reasons = self.reasons + Counter({"of other reasons": self.skipped["rows"] - self.reasons.total()})
+        return RowCount(self.valid, dict(reasons.most_common()))
 
     def documents(self, unit: Unit, first: int = 0, step: int = 1) -> Iterator[tuple[int, str]]:
         """Yield (index, document) pairs like `Unit.rows`, skipping invalid and empty rows."""
@@ -119,6 +132,7 @@ class RowFilter:
                 self.skip("rows", f"row {index + 1} of {unit.name}: {row.reason}", self.reasons[row.reason] == 1)
             elif row:
                 self.check_kind(Conversation if isinstance(row, Conversation) else str)
+                self.valid += 1
                 yield index, row
 
     def check_kind(self, kind: type) -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import itertools
 import logging
 import math
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -21,11 +22,12 @@ from peer.lm.data.batch_size import CorpusSize
 from peer.lm.data.formats import SourceUnavailable, Unit, read_footer, units
 from peer.lm.data.layouts import RecordReader
 from peer.lm.data.preview import PREVIEW_TOKENS, describe_example, first_words, split_examples
+from peer.lm.data.row_count import RowCount
 from peer.lm.data.sampler import Cursor, DataCursor, Ints, Sequences, Tokens, never
 from peer.lm.data.source import File, Format, Source, find_files, local_file
 from peer.lm.data.streaming import HELD_OUT, IDLE_TIMEOUT_S, MAX_PARTS, Documents, Prefetcher
 from peer.lm.models.chat import Conversation
-from peer.lm.models.packing import PADDING, START, UNLABELED, has_conversations, pack, pack_array
+from peer.lm.models.packing import PADDING, UNLABELED, has_conversations, pack, pack_array
 from peer.lm.models.tokenizer import Tokenizer
 from peer.system.units import counted, quantity
 
@@ -45,6 +47,8 @@ class Part:
         stream: The training sequences.
         heldout: Function that returns validation tokens, given the desired and the minimum number of tokens.
         split: How much of the source is held out, in words.
+        problems: See `RowCount.problems`.
+        tokens: Number of training tokens, or None if the source is streamed.
     """
 
     name: str
@@ -52,6 +56,8 @@ class Part:
     stream: Sequences | Prefetcher
     heldout: Callable[[int, int], Tokens]
     split: str = f"1 in {HELD_OUT} documents"
+    problems: str = ""
+    tokens: int | None = None
 
 
 class Mixture:
@@ -76,6 +82,17 @@ class Mixture:
     def split(self) -> str:
         """How much of the sources is held out for validation, in words."""
         return " and ".join(dict.fromkeys(part.split for part in self._parts.values()))
+
+    @property
+    def problems(self) -> str:
+        """The rows of the sources that are skipped, truncated or dropped, in words."""
+        return "; ".join(f"'{Path(name).name}': {part.problems}" for name, part in self._parts.items() if part.problems)
+
+    @property
+    def tokens(self) -> int | None:
+        """Number of training tokens in all sources, or None if one of them is streamed."""
+        counts = [part.tokens for part in self._parts.values()]
+        return None if None in counts else sum(filter(None, counts))
 
     def start(self, shard: int, epoch: int) -> Cursor:
         """Return the position at which a shard begins an epoch."""
@@ -193,6 +210,7 @@ class SourceLoader:
     shards: int
     seed: int
     cache: Path | None
+    _reported: set[str] = field(default_factory=set, compare=False)  # the sources that have been described in the log
 
     def open(self, names: Sequence[str]) -> Mixture:
         """Open the given sources as a mixture.
@@ -200,7 +218,7 @@ class SourceLoader:
         Small Hub datasets are downloaded. If the Hub cannot be reached, the mixture's reads wait for it.
 
         Raises:
-            ConfigError: If a source is invalid, missing or unreadable.
+            ConfigError: If a source is invalid, missing or unreadable, or if too little of it is usable.
             Unreachable: If a download is interrupted.
         """
         return Mixture([self._part(_downloaded(each)) for each in naming.parse(names)])
@@ -212,8 +230,9 @@ class SourceLoader:
         if paths := _token_paths(files):
             return token_files.first_tokens(paths, self.tokenizer.vocabulary_size, max_tokens)
         if _are_small(files):
-            tokens = token_files.load_tokens(source.where, self.tokenizer, self.cache, self._reader(source))
-            return pack_array(tokens, self.length)
+            found = token_files.tokenize_source(source.where, self.tokenizer, self.cache, self._reader(source), False)
+            token_files.warn_of_problems(source.name, found.rows.truncate(found.tokens, self.length))
+            return pack_array(found.tokens, self.length)
         with _unreachable_if_lost(source):
             return self._documents(source, files).first(max_tokens)
 
@@ -237,7 +256,8 @@ class SourceLoader:
                 if isinstance(first := next(texts, ""), Conversation):
                     head = itertools.islice(itertools.chain([first], texts), max(count, PREVIEWED_ROWS))
                     conversations = list(map(self.tokenizer.encode, head))
-                    token_files.warn_of_long_conversations(source.name, np.concatenate(conversations), self.length)
+                    rows = replace(documents.filter.count, is_sample=len(conversations) >= PREVIEWED_ROWS)
+                    token_files.warn_of_problems(source.name, rows.truncate(np.concatenate(conversations), self.length))
                     windows = (window for window, _ in pack(enumerate(conversations), self.length))
                     return list(itertools.islice(itertools.chain.from_iterable(map(split_examples, windows)), count))
                 tokens = documents.first(count * self.length)
@@ -249,20 +269,33 @@ class SourceLoader:
         """Return the number of training tokens in one source, as described in `estimate_tokens`."""
         source = _downloaded(source)
         files = _local_files(source)
-        if arrays := self._arrays(source, files):
-            return sum(map(len, arrays[0]))
+        if paths := _token_paths(files):
+            return sum(map(len, token_files.load_token_file(paths, self.tokenizer.vocabulary_size)[0]))
+        if _are_small(files):
+            return len(self._tokenize(source).pack(self.length).train)
         with _unreachable_if_lost(source):
             files = huggingface.hub_files(source.dataset) if source.dataset else files
             return round(math.fsum(map(_text_bytes, files)) / self._bytes_per_token(source, files))
 
-    def measure(self, source: Source) -> CorpusSize | None:
-        """Return the size of a text source before it is packed, or None if it is too large to tokenize in advance."""
-        source = _downloaded(source)
-        if _token_paths(files := _local_files(source)) or not _are_small(files):
+    def measure(self, source: Source, sample: bool = False) -> CorpusSize | None:
+        """Return the size of a source before it is packed, or None for token files.
+
+        If the source is streamed or ``sample`` is True, a sample is measured, and the tokens count as unlimited.
+        """
+        source = source if sample else _downloaded(source)
+        if _token_paths(files := _local_files(source)):
             return None
-        tokens = token_files.load_tokens(source.where, self.tokenizer, self.cache, self._reader(source))
-        starts = np.flatnonzero(tokens & START) if has_conversations(tokens) else np.empty(0, np.int64)
-        return CorpusSize(len(tokens), int(np.diff(starts, append=len(tokens)).max(initial=0)))
+        if _are_small(files) and not sample:
+            found = self._tokenize(source)
+            return CorpusSize.of(found.cut, found.tokens)
+        return CorpusSize.of(sys.maxsize, self._sample(source, files)[1])
+
+    def _sample(self, source: Source, files: list[File]) -> tuple[RowCount, Tokens]:
+        """Return `Documents.sample`, or no rows if that needs the Hub and the Hub is down or the model cannot chat."""
+        if files or self.tokenizer.chat:
+            with suppress(SourceUnavailable):
+                return self._documents(source, files).sample()
+        return RowCount(), np.empty(0, np.uint32)
 
     def _bytes_per_token(self, source: Source, files: list[File]) -> float:
         """Estimate the number of bytes per token.
@@ -281,14 +314,8 @@ class SourceLoader:
     def _reader(self, source: Source) -> RecordReader:
         return RecordReader(source.column, self.tokenizer.chat_text, source.name)
 
-    def _arrays(self, source: Source, files: list[File]) -> tuple[list[Tokens], Tokens] | None:
-        """Return the training and validation tokens, or None if the source has to be streamed."""
-        if paths := _token_paths(files):
-            return token_files.load_token_file(paths, self.tokenizer.vocabulary_size)
-        if not _are_small(files):
-            return None
-        corpus = token_files.load_corpus(source.where, self.tokenizer, self.cache, self._reader(source), self.length)
-        return [corpus.train], corpus.heldout
+    def _tokenize(self, source: Source) -> token_files.TokenizedSource:
+        return token_files.tokenize_source(source.where, self.tokenizer, self.cache, self._reader(source))
 
     def _documents(self, source: Source, files: list[File]) -> Documents:
         def find_units() -> list[Unit]:
@@ -300,39 +327,56 @@ class SourceLoader:
                 )
             return found
 
-        return Documents(source.name, find_units, self.tokenizer, self.length, self.shards, self.seed)
+        return Documents(source.name, find_units, self.tokenizer, self.length, self.shards, self.seed, bool(files))
 
     def _part(self, source: Source) -> Part:
         files, name = _local_files(source), naming.absolute(source.name)
-        if arrays := self._arrays(source, files):
-            train, validation = arrays
-            self._check_and_preview(source, train[0])
-            if not _token_paths(files):  # Name the ignored columns even if the tokens were cached.
-                next(self._documents(source, files).all_texts(), None)
-            vocabulary = self.tokenizer.vocabulary_size if _token_paths(files) else None
-            stream = Sequences(train, self.length, self.shards, self.seed, vocabulary)
-            return Part(name, source.weight, stream, lambda tokens, min_tokens: validation, _describe_split(*arrays))
+        if paths := _token_paths(files):
+            train, validation = token_files.load_token_file(paths, self.tokenizer.vocabulary_size)
+            self._check_and_report(source, train[0], RowCount())
+            stream = Sequences(train, self.length, self.shards, self.seed, self.tokenizer.vocabulary_size)
+            split = f"{quantity(len(validation))} tokens"
+            return Part(name, source.weight, stream, lambda *_: validation, split, tokens=sum(map(len, train)))
+        if not _are_small(files):
+            return self._streamed_part(source, files)
+        corpus = self._tokenize(source).pack(self.length)
+        self._check_and_report(source, corpus.train, corpus.rows)
+        next(self._documents(source, files).all_texts(), None)  # Name the ignored columns even if tokens were cached.
+        stream = Sequences(corpus.train, self.length, self.shards, self.seed)
+        problems = corpus.rows.problems
+        return Part(name, source.weight, stream, lambda *_: corpus.heldout, corpus.split, problems, len(corpus.train))
+
+    def _streamed_part(self, source: Source, files: list[File]) -> Part:
+        name = naming.absolute(source.name)
         documents = self._documents(source, files)
+        rows, conversations = self._sample(source, files)
+        rows = rows.truncate(conversations, self.length)
+        rows.check(source.name)
         if files:
             with _unreachable_if_lost(source):
-                self._check_and_preview(source, documents.first(max(PREVIEW_TOKENS, self.length)))
+                self._check_and_report(source, documents.first(max(PREVIEW_TOKENS, self.length)), rows)
+            stream = Prefetcher(documents, math.inf)
+        else:
+            token_files.warn_of_problems(source.name, rows)
+            stream = Prefetcher(documents, IDLE_TIMEOUT_S, partial(self._log_preview, source))
 
         @_unreachable_if_lost(source)
         def heldout(tokens: int, min_tokens: int) -> Tokens:
-            read = partial(documents.heldout, tokens, min_tokens)
             cache = self.cache if source.dataset and source.dataset.commit else None
-            return token_files.cached_tokens(f"{name} {tokens} {min_tokens}", read, self.tokenizer, cache)
+            key = f"{name} {tokens} {min_tokens}"
+            return token_files.cached_tokens(
+                key, lambda: (documents.heldout(tokens, min_tokens), {}), self.tokenizer, cache
+            )[0]
 
-        if files:
-            return Part(name, source.weight, Prefetcher(documents, math.inf), heldout)
-        prefetcher = Prefetcher(documents, IDLE_TIMEOUT_S, partial(self._log_preview, source))
-        return Part(name, source.weight, prefetcher, heldout)
+        return Part(name, source.weight, stream, heldout, problems=rows.problems)
 
-    def _check_and_preview(self, source: Source, tokens: Tokens) -> None:
+    def _check_and_report(self, source: Source, tokens: Tokens, rows: RowCount) -> None:
         if not first_words(tokens, self.tokenizer):
             raise ConfigError(f"the first rows of data '{source.name}' are empty or invalid; check its content")
-        if source.where != token_files.BUILT_IN:
+        if source.where != token_files.BUILT_IN and source.name not in self._reported:
+            self._reported.add(source.name)
             self._log_preview(source, tokens)
+            token_files.warn_of_problems(source.name, rows)
 
     def _log_preview(self, source: Source, tokens: Tokens) -> None:
         """Log one whole conversation, or the beginning of plain text, so that the user can verify the data."""
@@ -388,13 +432,6 @@ def estimate_tokens(sources: Sequence[str], tokenizer: Tokenizer, cache: Path | 
     """
     loader = SourceLoader(tokenizer, sequence_length, shards=1, seed=0, cache=cache)
     return sum(loader.count_tokens(each) for each in naming.parse(sources))
-
-
-def _describe_split(train: list[Tokens], heldout: Tokens) -> str:
-    if not has_conversations(heldout):
-        return f"{quantity(len(heldout))} tokens"
-    count = np.count_nonzero(heldout & START)
-    return f"{count:,} of {count + np.count_nonzero(train[0][:-1] & START):,} conversations"
 
 
 def _text_bytes(file: File) -> float:

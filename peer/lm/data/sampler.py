@@ -70,7 +70,7 @@ class ShardSampler:
         self.groups = max(1, min(count, shards))
         self._seed = seed
         # Permutations are cached because an epoch may be as short as one window if the groups are small.
-        self._shuffle = lru_cache(maxsize=4)(_permutation)
+        self._shuffle = lru_cache(maxsize=4)(permutation)
         self._cached: tuple[tuple[int, int], Ints] | None = None
 
     def group(self, shard: int, epoch: int) -> int:
@@ -94,12 +94,13 @@ class ShardSampler:
             group = self.group(shard, epoch)
             first, end = (self.count * each // self.groups for each in (group, group + 1))
             members = self._shuffle(self.count, self._seed, _GROUPS)[first:end]
-            order = members[_permutation(len(members), self._seed, _ORDER, epoch, group)]
+            order = members[permutation(len(members), self._seed, _ORDER, epoch, group)]
             self._cached = ((shard, epoch), order)
         return self._cached[1]
 
 
-def _permutation(size: int, *seed: int) -> Ints:
+def permutation(size: int, *seed: int) -> Ints:
+    """Return a pseudorandom permutation of ``range(size)``."""
     # The permutation must not depend on the NumPy version. The generator's raw output is guaranteed to be stable
     # across versions, whereas the output of Generator.permutation is not.
     keys: NDArray[np.uint64] = np.random.PCG64(np.random.SeedSequence(seed)).random_raw(size)

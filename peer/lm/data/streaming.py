@@ -15,7 +15,9 @@ import numpy as np
 
 from peer.errors import Cancelled, ConfigError
 from peer.lm.data.formats import READ_ERRORS, RowFilter, SourceUnavailable, Unit
+from peer.lm.data.row_count import RowCount, kept_share
 from peer.lm.data.sampler import DataCursor, Ints, ShardSampler, Tokens, batches_by_size, never
+from peer.lm.models.chat import Conversation
 from peer.lm.models.packing import has_conversations, pack, pack_array
 from peer.lm.models.tokenizer import Tokenizer
 
@@ -27,6 +29,9 @@ MAX_PARTS = 256
 
 Splitting is limited because a peer must read a whole unit to use any of its parts.
 """
+
+SAMPLED_UNITS, SAMPLED_ROWS, SAMPLED_CHARACTERS = 16, 1000, 1 << 22
+"""Limits on the sample by which a source is judged before training. Validation reads as many units at a time."""
 
 _BATCH_CHARACTERS, _MIN_CHARACTERS = 1 << 19, 1 << 13
 """Tokenizer batch size in characters. Each document counts as at least `_MIN_CHARACTERS` characters."""
@@ -43,7 +48,8 @@ class Window:
 class Documents:
     """Provides access to the documents of a streamed data source.
 
-    ``find_units`` is not called until first use, because it may require network access.
+    ``find_units`` is not called until first use, because it may require network access. Samples come from all over a
+    source if it ``is_local``, and otherwise from its beginning, which takes fewer downloads.
 
     `ShardSampler` distributes the units over the shards. If there are fewer units than shards, each unit is split into
     parts, and its rows are assigned to the parts in round-robin order. A shard's documents are concatenated, with an
@@ -53,7 +59,14 @@ class Documents:
     """
 
     def __init__(
-        self, name: str, find_units: Callable[[], list[Unit]], tokenizer: Tokenizer, length: int, shards: int, seed: int
+        self,
+        name: str,
+        find_units: Callable[[], list[Unit]],
+        tokenizer: Tokenizer,
+        length: int,
+        shards: int,
+        seed: int,
+        is_local: bool = False,
     ) -> None:
         self.name = name
         self.length = length
@@ -62,6 +75,7 @@ class Documents:
         self._tokenizer = tokenizer
         self._shards = shards
         self._seed = seed
+        self._is_local = is_local
         self._units: list[Unit] = []
         # The training and validation readers start concurrently, so the lookup of the units is guarded by a lock.
         self._lock = threading.Lock()
@@ -82,7 +96,7 @@ class Documents:
         pending, documents = np.empty(0, self._tokenizer.dtype), self._tokens(shard, place)
         for at, tokens in documents:
             if has_conversations(tokens):
-                packed = pack(itertools.chain([(at, tokens)], documents), self.length)
+                packed = pack(self._report_long(itertools.chain([(at, tokens)], documents)), self.length)
                 yield from (Window(window, following) for window, following in packed if following is not None)
                 return
             consumed = place.token if at == replace(place, token=0) else 0
@@ -118,15 +132,24 @@ class Documents:
         """Yield the training and validation documents in file order."""
         return (text for unit in self.units() for _, text in self._read(unit, 0, 1))
 
-    def first(self, count: int, wanted: Callable[[str], bool] = bool) -> Tokens:
-        """Read the documents accepted by ``wanted`` in file order and return the first ``count`` tokens."""
-        parts, total = [np.empty(0, self._tokenizer.dtype)], 0
-        for text in filter(wanted, self.all_texts()):
-            parts += self._tokenizer.encode_documents([text])
-            total += len(parts[-1])
-            if total >= count:
-                break
-        return pack_array(np.concatenate(parts), self.length)[:count]
+    def first(self, count: int) -> Tokens:
+        """Return the first ``count`` tokens in file order."""
+        return self._encode(self.all_texts(), count)
+
+    def sample(self) -> tuple[RowCount, Tokens]:
+        """Return what becomes of a sample of the rows before packing, and the conversations among them."""
+        row_filter = RowFilter(self.name)
+        chosen = self._unit_groups()[0]
+        conversations = [np.empty(0, np.uint32)]
+        for unit in chosen:
+            characters = 0
+            with suppress(*READ_ERRORS):  # Training reports them.
+                for _, text in row_filter.documents(unit.head(SAMPLED_ROWS // len(chosen))):
+                    if isinstance(text, Conversation):
+                        conversations.append(self._tokenizer.encode(text))
+                    if (characters := characters + len(text)) > SAMPLED_CHARACTERS // len(chosen):
+                        break
+        return replace(row_filter.count, is_sample=True), np.concatenate(conversations)
 
     def heldout(self, count: int, min_count: int) -> Tokens:
         """Return the first ``count`` validation tokens.
@@ -134,12 +157,44 @@ class Documents:
         Raises:
             ConfigError: If the source has fewer than ``min_count`` validation tokens.
         """
-        if len(tokens := self.first(count, held_out)) < min_count:
+        if len(tokens := self._encode(self._heldout_texts(), count)) < min_count:
             raise ConfigError(
                 f"data '{self.name}' has {len(tokens)} validation tokens, but {min_count} are required; "
                 "use a larger dataset"
             )
         return tokens
+
+    def _unit_groups(self) -> list[list[Unit]]:
+        """Divide the units into groups that each span a local source, or into single units of a remote one."""
+        units = self.units()
+        step = -(-len(units) // (SAMPLED_UNITS if self._is_local else 1))
+        return [units[first::step] for first in range(step)]
+
+    def _heldout_texts(self) -> Iterator[str]:
+        """Yield the validation documents, alternating between the units of each group."""
+        for group in self._unit_groups():
+            readers = [(text for _, text in self._read(unit, 0, 1) if held_out(text)) for unit in group]
+            yield from filter(None, itertools.chain.from_iterable(itertools.zip_longest(*readers)))
+
+    def _encode(self, texts: Iterator[str], count: int) -> Tokens:
+        parts, total = [np.empty(0, self._tokenizer.dtype)], 0
+        for text in texts:
+            parts += self._tokenizer.encode_documents([text])
+            total += len(parts[-1])
+            if total >= count:
+                break
+        return pack_array(np.concatenate(parts), self.length)[:count]
+
+    def _report_long(self, conversations: Iterator[tuple[DataCursor, Tokens]]) -> Iterator[tuple[DataCursor, Tokens]]:
+        """Pass conversations on, and count and log those that packing will truncate or drop."""
+        for place, tokens in conversations:
+            if (share := kept_share(tokens, self.length)) < 1:
+                description = f"a conversation of {len(tokens):,} tokens, since a sequence has {self.length:,}"
+                if share:
+                    self.filter.skip("ends of conversations", f"the end of {description}")
+                else:
+                    self.filter.skip("conversations", description)
+            yield place, tokens
 
     def _tokens(self, shard: int, place: DataCursor) -> Iterator[tuple[DataCursor, Tokens]]:
         documents = self.texts(shard, place)
@@ -199,7 +254,7 @@ class Prefetcher:
 
     @property
     def bad_rows(self) -> int:
-        """Number of rows skipped so far."""
+        """Number of rows skipped or truncated so far."""
         return self._documents.filter.skipped.total()
 
     @property

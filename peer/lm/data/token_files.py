@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import io
+import itertools
+import json
 import logging
 import os
 import re
@@ -12,21 +14,33 @@ import struct
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from tokenize import TokenError
+from typing import Any
 
 import numpy as np
 
 from peer.errors import ConfigError
 from peer.lm.data.formats import READ_ERRORS, RowFilter, replace_invalid_bytes, units
+from peer.lm.data.holdout import HELDOUT_SHARE, split_rows
 from peer.lm.data.layouts import RecordReader
+from peer.lm.data.row_count import RowCount, kept_share
 from peer.lm.data.sampler import Tokens, check_ids
 from peer.lm.data.source import BUILT_IN as BUILT_IN
 from peer.lm.data.source import File, Format, find_files, local_file, unreadable
-from peer.lm.models.packing import START, count_labels, has_conversations, pack_array, token_ids
+from peer.lm.models.packing import (
+    PADDING,
+    START,
+    UNLABELED,
+    has_conversations,
+    pack_array,
+    split_conversations,
+    token_ids,
+)
 from peer.lm.models.tokenizer import Tokenizer, last_gap
 from peer.system import files as system_files
+from peer.system.units import quantity
 
 logger = logging.getLogger(__name__)
 
@@ -34,66 +48,100 @@ logger = logging.getLogger(__name__)
 _CHUNK = 1 << 22
 """Number of characters to read at a time from a plain text file."""
 
-HELDOUT_SHARE = 0.05
-MIN_HELDOUT_TOKENS = 1025
-"""Minimum number of validation tokens, equal to GPT-2's context length plus one."""
+SMALL_SEQUENCES = 100
+"""Plain text of fewer sequences is continued from its beginning to fill the last one, whose rows would be lost."""
 
 PART = ".part"
 """Suffix of the temporary folder in which a cache file is written."""
 
-_FORMAT = "4"
+_FORMAT = "5"
 """Version of the cache format. Increment it whenever a change affects the tokens produced for the same text."""
 
 
 @dataclass(frozen=True)
 class Corpus:
-    """Disjoint training and validation splits, each stored as a one-dimensional uint16 or uint32 array of token ids."""
+    """Disjoint training and validation splits, each stored as a one-dimensional uint16 or uint32 array of token ids.
+
+    Attributes:
+        rows: The rows of the source that are used and skipped.
+        split: How much of the source is held out, in words.
+    """
 
     train: Tokens
     heldout: Tokens
+    rows: RowCount = field(default_factory=RowCount)
+    split: str = ""
+
+
+@dataclass(frozen=True)
+class TokenizedSource:
+    """The rows of a source before they are packed. The first ``cut`` tokens belong to the training rows."""
+
+    name: str
+    tokens: Tokens
+    cut: int
+    rows: RowCount
+
+    def pack(self, length: int) -> Corpus:
+        """Return both splits, with conversations packed into sequences of ``length`` tokens.
+
+        Raises:
+            ConfigError: If the source is too small, or if too little of it is usable.
+        """
+        train, heldout = self.tokens[: self.cut], self.tokens[self.cut :]
+        rows = self.rows.truncate(self.tokens, length)
+        if has_conversations(train) and not length:
+            raise ConfigError(
+                f"data '{self.name}' has conversations, which this command does not support; use plain text"
+            )
+        rows.check(self.name)
+        if not len(heldout):
+            raise ConfigError(f"data '{self.name}' is too small to hold out a part of it; add more rows or more text")
+        if not has_conversations(train):
+            if length < len(train) < SMALL_SEQUENCES * length:
+                train = np.resize(train, -(-(len(train) - 1) // length) * length + 1)
+            return Corpus(train, _pad(heldout, length), rows, f"{quantity(len(heldout))} tokens")
+        count = sum(kept_share(each, length) > 0 for each in split_conversations(heldout))
+        heldout = pack_array(heldout, length) if count else heldout[:0]
+        split = f"{count:,} of {rows.valid - rows.dropped:,} conversations"
+        return Corpus(pack_array(train, length), heldout, rows, split)
+
+
+def _pad(text: Tokens, length: int) -> Tokens:
+    """Return plain text that is too short for one window in the form of a packed conversation."""
+    if len(text) > length:
+        return text
+    window = PADDING.repeat(length + 1)
+    window[: len(text)] = text
+    window[0] |= START | UNLABELED
+    return window
 
 
 def load_corpus(
     source: str | None, tokenizer: Tokenizer, cache: Path | None, reader: RecordReader | None = None, length: int = 0
 ) -> Corpus:
-    """Tokenize a source (default: "moby-dick") and split it into training and validation tokens.
+    """Tokenize a source (default: "moby-dick"), split and pack it, and log what cannot be used.
 
-    Conversations are packed into sequences of ``length`` tokens, and the split falls on a window boundary.
+    Conversations are packed into sequences of ``length`` tokens.
 
     Raises:
-        ConfigError: If the source is too small.
+        ConfigError: If the source is too small, or if too little of it is usable.
     """
-    tokens = load_tokens(source or BUILT_IN, tokenizer, cache, reader or RecordReader("", tokenizer.chat_text))
-    if not has_conversations(tokens):
-        cut = len(tokens) - max(MIN_HELDOUT_TOKENS, int(len(tokens) * HELDOUT_SHARE))
-        if cut < MIN_HELDOUT_TOKENS:
-            raise ConfigError(f"data '{source}' is too small; provide at least {2 * MIN_HELDOUT_TOKENS} tokens")
-        return Corpus(tokens[:cut], tokens[cut:])
-    if not length:
-        raise ConfigError(f"data '{source}' has conversations, which this command does not support; use plain text")
-    warn_of_long_conversations(source, tokens, length)
-    tokens = pack_array(tokens, length)
-    windows = len(tokens) // length
-    # Keep at least two validation windows.
-    cut = (windows - max(2, int(windows * HELDOUT_SHARE))) * length
-    if cut <= 0:
-        raise ConfigError(f"data '{source}' fills fewer than 3 sequences of {length} tokens; add more conversations")
-    return Corpus(tokens[: cut + 1], tokens[cut:])
+    name = source or BUILT_IN
+    corpus = tokenize_source(name, tokenizer, cache, reader or RecordReader("", tokenizer.chat_text)).pack(length)
+    warn_of_problems(name, corpus.rows)
+    return corpus
 
 
-def warn_of_long_conversations(source: str | None, tokens: Tokens, length: int) -> None:
-    """Log how many of the concatenated conversations do not fit into a sequence of ``length`` tokens."""
-    starts = np.flatnonzero(tokens & START)
-    if len(too_long := starts[np.diff(starts, append=len(tokens)) > length]):
-        dropped = sum(not count_labels(tokens[None, start : start + length]) for start in too_long)
-        counts = f"{len(too_long) - dropped} were truncated and {dropped} dropped"
-        logger.warning(
-            f"data '{source}' has conversations longer than {length} tokens: {counts} (of {len(starts)}); to keep them "
-            "whole, increase sequence_length in the run's manifest"
-        )
+def warn_of_problems(source: str, rows: RowCount) -> None:
+    """Log the rows of a source that are skipped, truncated or dropped."""
+    if rows.problems:
+        logger.warning(f"data '{source}': {rows.problems}; {rows.advice}")
 
 
-def load_tokens(name: str, tokenizer: Tokenizer, cache: Path | None, reader: RecordReader) -> Tokens:
+def tokenize_source(
+    name: str, tokenizer: Tokenizer, cache: Path | None, reader: RecordReader, hold_out: bool = True
+) -> TokenizedSource:
     """Tokenize a source, appending the end-of-text token to every document that is not a conversation.
 
     Args:
@@ -102,44 +150,52 @@ def load_tokens(name: str, tokenizer: Tokenizer, cache: Path | None, reader: Rec
         cache: Folder in which the tokens are cached, keyed by content and tokenizer. If ``cache`` is None or the folder
             is read-only, the tokens are kept in memory.
         reader: Extracts the text from a record.
+        hold_out: Whether to hold out rows as `split_rows` does, or the end of the bundled novel. If False, all rows
+            stay in their order.
+
+    Raises:
+        ConfigError: If the source is unreadable, or if most of its rows are skipped.
     """
     paths = find_files(name)
+    is_spread = hold_out and name != BUILT_IN
 
-    def read() -> Tokens:
-        buffer, row_filter = bytearray(), RowFilter(name)
-        dtype = np.dtype(tokenizer.dtype)
-        for file in map(local_file, paths):
-            try:
-                for tokens in _tokenize(file, tokenizer, reader, row_filter):
-                    buffer += tokens.tobytes()
-                    dtype = tokens.dtype  # Conversations always have 32 bits.
-            except READ_ERRORS as error:
-                raise unreadable(file.name, error) from error
-        if (skipped := row_filter.skipped["rows"]) > 1:
-            reasons = "; ".join(f"{count:,} because {reason}" for reason, count in row_filter.reasons.most_common())
-            logger.warning(f"data '{name}': skipped {skipped:,} rows in total: {reasons}")
-        if skipped and not buffer:
-            raise ConfigError(f"data '{name}' has no usable row: {next(iter(row_filter.reasons))}; use other data")
-        return np.frombuffer(buffer, dtype)
+    def read() -> tuple[Tokens, dict[str, Any]]:
+        row_filter = RowFilter(name)
+        files = [_tokenize(file, tokenizer, reader, row_filter) for file in map(local_file, paths)]
+        row_filter.count.check(name)
+        train, heldout = split_rows(files) if is_spread else (list(itertools.chain(*files)), [])
+        tokens = np.concatenate([np.empty(0, tokenizer.dtype), *train, *heldout])
+        return tokens, {"cut": sum(map(len, train)), "rows": asdict(row_filter.count)}
 
-    return cached_tokens(f"{fingerprint(paths)} {reader.mapping}", read, tokenizer, cache)
+    tokens, notes = cached_tokens(f"{fingerprint(paths)} {reader.mapping} {is_spread}", read, tokenizer, cache)
+    tail = int(len(tokens) * HELDOUT_SHARE) if hold_out and not is_spread else 0
+    return TokenizedSource(name, tokens, notes["cut"] - tail, RowCount(**notes["rows"]))
 
 
-def _tokenize(file: File, tokenizer: Tokenizer, reader: RecordReader, row_filter: RowFilter) -> Iterator[Tokens]:
-    if file.content.format is not Format.TEXT:
-        for unit in units([file], reader):
-            for _, document in row_filter.documents(unit):
-                yield from tokenizer.encode_documents([document])
-    elif file.head():  # A plain text file is treated as a single document.
+def _tokenize(file: File, tokenizer: Tokenizer, reader: RecordReader, row_filter: RowFilter) -> list[Tokens]:
+    """Return the tokens of each row of a file. A plain text file is a single row."""
+    try:
+        if file.content.format is not Format.TEXT:
+            documents = (document for unit in units([file], reader) for _, document in row_filter.documents(unit))
+            return [tokenizer.encode_documents([each])[0] for each in documents]
+        if not file.head():
+            return []
         row_filter.check_kind(str)
-        with io.TextIOWrapper(file.open_decompressed(), "utf-8-sig", errors="surrogateescape") as stream:
-            text = ""
-            while chunk := stream.read(_CHUNK):
-                text += replace_invalid_bytes(file.name, chunk)
-                cut = last_gap(text)
-                yield tokenizer.encode(text[:cut])
-                text = text[cut:]
-        yield from tokenizer.encode_documents([text])
+        row_filter.valid += 1
+        return [np.concatenate(list(_tokenize_text(file, tokenizer)))]
+    except READ_ERRORS as error:
+        raise unreadable(file.name, error) from error
+
+
+def _tokenize_text(file: File, tokenizer: Tokenizer) -> Iterator[Tokens]:
+    with io.TextIOWrapper(file.open_decompressed(), "utf-8-sig", errors="surrogateescape") as stream:
+        text = ""
+        while chunk := stream.read(_CHUNK):
+            text += replace_invalid_bytes(file.name, chunk)
+            cut = last_gap(text)
+            yield tokenizer.encode(text[:cut])
+            text = text[cut:]
+    yield from tokenizer.encode_documents([text])
 
 
 def fingerprint(files: list[Path]) -> str:
@@ -158,8 +214,10 @@ def fingerprint(files: list[Path]) -> str:
     return digest.hexdigest()
 
 
-def cached_tokens(key: str, read: Callable[[], Tokens], tokenizer: Tokenizer, cache: Path | None) -> Tokens:
-    """Return the tokens cached under ``key`` as a memory-mapped array.
+def cached_tokens(
+    key: str, read: Callable[[], tuple[Tokens, dict[str, Any]]], tokenizer: Tokenizer, cache: Path | None
+) -> tuple[Tokens, dict[str, Any]]:
+    """Return the tokens cached under ``key`` as a memory-mapped array, and the notes that follow them as JSON.
 
     If the cache entry is missing or corrupt, ``read`` is called and its result is cached.
     """
@@ -168,21 +226,24 @@ def cached_tokens(key: str, read: Callable[[], Tokens], tokenizer: Tokenizer, ca
     name = hashlib.sha256(f"{_FORMAT} {key} {tokenizer.fingerprint} {tokenizer.chat}".encode()).hexdigest()
     path = cache / f"tokens-{name[:32]}.npy"
     with suppress(OSError, EOFError, ValueError, TokenError):
-        tokens: Tokens = np.load(path, mmap_mode="r")
-        if tokens.dtype in (tokenizer.dtype, np.uint32) and token_ids(tokens).max() < tokenizer.vocabulary_size:
-            return tokens
-    tokens = read()
+        mapped = np.load(path, mmap_mode="r")
+        if mapped.dtype in (tokenizer.dtype, np.uint32) and token_ids(mapped).max() < tokenizer.vocabulary_size:
+            with path.open("rb") as stored:
+                stored.seek(mapped.offset + mapped.nbytes)
+                return mapped, json.load(stored)
+    tokens, notes = read()
     try:
         cache.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(PART, dir=cache) as folder, open(Path(folder, path.name), "wb") as file:
             np.save(file, tokens)
+            file.write(json.dumps(notes).encode())
             file.flush()
             os.fsync(file.fileno())
             os.replace(file.name, path)
         tokens = np.load(path, mmap_mode="r")
     except OSError as error:
         logger.info(f"keeping the tokens in memory; caching failed: {system_files.disk_error_advice(error, cache)}")
-    return tokens
+    return tokens, notes
 
 
 def sweep(cache: Path) -> None:

@@ -36,15 +36,16 @@ class Verifier:
         text: One-dimensional array of validation token ids.
         data: Description of the text for the model card.
         device: Device to evaluate on. The CPU is used if the model does not fit.
+        length: The sequence length to which `text` was packed, if it is not that of the run.
 
     Raises:
         PeerError: If the text is empty, or if the base model of a LoRA run is unavailable.
     """
 
-    def __init__(self, run: Manifest, text: Tokens, data: str, device: torch.device) -> None:
-        length = max(1, min(run.data.sequence_length, len(text) - 1))
+    def __init__(self, run: Manifest, text: Tokens, data: str, device: torch.device, length: int = 0) -> None:
+        length = max(1, min(length or run.data.sequence_length, len(text) - 1))
         batch_size = max(1, MICRO_TOKENS.get(device.type, MICRO_TOKENS["cpu"]) // length)
-        self._batches = list(heldout_batches(text, length, batch_size, verified_tokens(run) // length))
+        self._batches = list(heldout_batches(text, length, batch_size, max(MIN_WINDOWS, COMPARED_TOKENS // length)))
         self._model = run.initial_model()
         self._device = device
         try:

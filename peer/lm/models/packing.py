@@ -37,6 +37,11 @@ def token_ids(tokens: Ids) -> Ids:
     return tokens if tokens.itemsize < 4 else tokens & (START - 1)
 
 
+def split_conversations(tokens: Ids) -> list[Ids]:
+    """Split concatenated conversations. Plain text has none."""
+    return np.split(np.asarray(tokens), np.flatnonzero(tokens & START)[1:]) if has_conversations(tokens) else []
+
+
 def count_labels(windows: Ids) -> int:
     """Count the tokens that contribute to the loss in a batch of shape (sequences, length + 1)."""
     return int(np.count_nonzero(windows[:, 1:] < UNLABELED))
@@ -94,5 +99,5 @@ def pack_array(tokens: Ids, length: int) -> Ids:
     """
     if not has_conversations(tokens):
         return tokens
-    conversations = np.split(np.asarray(tokens), np.flatnonzero(tokens & START)[1:])
+    conversations = split_conversations(tokens)
     return np.concatenate([*(window[:-1] for window, _ in pack(enumerate(conversations), length)), PADDING])

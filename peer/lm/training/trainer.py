@@ -58,7 +58,7 @@ class Trainer:
     """Performs the inner optimization steps of a language model.
 
     Args:
-        run: The run's manifest.
+        run: The run's manifest, with this peer's batch size and sequence length.
         gradients: The gradient accumulator, which holds the model.
         reader: The training data.
         placement: The state to offload to the CPU.
@@ -66,6 +66,7 @@ class Trainer:
 
     Attributes:
         inner: The run's inner optimizer. Pass it to `peer.Optimizer` together with `model` and `offload`.
+        data: The shape of a batch.
         cursor: Current read position in the training data.
     """
 
@@ -81,7 +82,8 @@ class Trainer:
         self.model = gradients.model
         self.device = gradients.backend.device
         self._run = run
-        self._reader = reader
+        self.reader = reader
+        self.data = run.data
         self._info = info or TaskInfo()
         self.offload = placement.moved if placement else {}
         weights = trained_parameters(self.model)
@@ -93,11 +95,6 @@ class Trainer:
         self._is_waiting_for_memory = False
         gradients.plan_memory(run.config, placement.resident_bytes if placement else 0)
         self._reset_scaler()
-
-    @property
-    def split(self) -> str:
-        """How much of the data is held out for validation, in words."""
-        return self._reader.split
 
     def step(self, optimizer: Optimizer) -> None:
         """Perform one inner step.
@@ -112,10 +109,10 @@ class Trainer:
 
         began_s, info = runtime.monotonic(), self._info
         if not self.cursor.places:
-            self.cursor = self._reader.start(optimizer.shard, EPOCHS_PER_ROUND * optimizer.progress.round)
+            self.cursor = self.reader.start(optimizer.shard, EPOCHS_PER_ROUND * optimizer.progress.round)
         cursor = self.cursor if self.cursor.shard == optimizer.shard else self.cursor.moved(optimizer.shard)
         try:
-            batch, cursor = self._reader.read(cursor, self._run.data.batch, is_cancelled)
+            batch, cursor = self.reader.read(cursor, self._run.data.batch, is_cancelled)
         except Cancelled:
             return
         info.data_wait_s += runtime.monotonic() - began_s
@@ -126,7 +123,7 @@ class Trainer:
         loss = self._accumulate(batch)
         self.gradients.wait_for_forward()
         info.micro_batch = self.gradients.micro_batch
-        info.bad_rows = self._reader.bad_rows
+        info.bad_rows = self.reader.bad_rows
         if loss is not None:
             self.cursor = cursor  # Advance the cursor first, because the optimizer step may save it in a checkpoint.
             self._try_update(optimizer, loss)
@@ -145,7 +142,7 @@ class Trainer:
 
     def close(self) -> None:
         """Close the data reader. No further steps can be taken afterwards."""
-        self._reader.close()
+        self.reader.close()
 
     def _accumulate(self, batch: Ints) -> Tensor | None:
         """Compute the gradients and return the loss, or None if the step must be skipped."""

@@ -255,7 +255,7 @@ def test_a_preview_reports_long_conversations_that_it_does_not_show(sources: Sou
     rows: list[Row] = [{"messages": QA}, {"messages": turns("Q", long)}, {"messages": turns(long, "A")}]
     messages = collect_messages()
     sources.examples(write(tmp_path / "a.jsonl", rows), 1)
-    assert any("1 were truncated and 1 dropped (of 3)" in each for each in messages)
+    assert any("1 were truncated and 1 dropped" in each and "of 3 rows" in each for each in messages)
 
 
 SYSTEM = "Be a pirate. " * 12

@@ -15,9 +15,10 @@ import pytest
 
 from peer.errors import ConfigError
 from peer.lm.data import token_files
+from peer.lm.data.layouts import RecordReader
 from peer.lm.data.loader import SourceLoader
 from peer.lm.data.sampler import Cursor, DataCursor, Sequences, Tokens
-from peer.lm.data.token_files import MIN_HELDOUT_TOKENS, Corpus
+from peer.lm.data.token_files import Corpus
 from peer.lm.models.tokenizer import load_tokenizer
 from tests.lm.text_samples import compress, random_texts
 from tests.support.messages import collect_messages
@@ -28,7 +29,10 @@ tokenizer = functools.cache(load_tokenizer)
 
 
 def load(source: str | Path | None, cache: Path | None = None, name: str = "bytes") -> Corpus:
-    return token_files.load_corpus(None if source is None else str(source), tokenizer(name), cache)
+    """Return all tokens of a source in their order, as the training split."""
+    reader = RecordReader("", tokenizer(name).chat_text)
+    found = token_files.tokenize_source(str(source or "moby-dick"), tokenizer(name), cache, reader, hold_out=False)
+    return Corpus(found.tokens, found.tokens[:0])
 
 
 def all_tokens(corpus: Corpus) -> Tokens:
@@ -61,12 +65,10 @@ def test_moby_dick_is_built_in() -> None:
     assert len(text.encode()) == 1_204_997 + 1
 
 
-@pytest.mark.parametrize(("count", "heldout"), [(2050, 1025), (20_000, 1025), (100_000, 5000)])
-def test_last_5_percent_and_at_least_one_sequence_is_held_out(tmp_path: Path, count: int, heldout: int) -> None:
-    text = np.random.default_rng(0).integers(97, 122, count - 1, np.uint8).tobytes()
-    corpus = load(write(tmp_path / "a.txt", text))
-    assert (len(corpus.train), len(corpus.heldout)) == (count - heldout, heldout)
-    assert content(corpus) == text.decode() + "\0"
+def test_the_last_5_percent_of_the_bundled_text_are_held_out(tmp_path: Path) -> None:
+    corpus = token_files.load_corpus(None, tokenizer("bytes"), tmp_path, length=256)
+    assert len(corpus.heldout) == 60_249 and isinstance(corpus.train, np.memmap)
+    assert content(corpus) == content(load(None))
 
 
 def test_every_line_of_jsonl_is_a_document_and_bad_ones_are_skipped(tmp_path: Path) -> None:
@@ -161,7 +163,8 @@ def test_the_same_text_in_more_files_is_cached_separately(tmp_path: Path) -> Non
         lambda raw: raw[:-2],
         lambda raw: raw[:20] + b"{" * 60 + raw[80:],
         lambda raw: raw.replace(b"'<u2'", b"'<f2'"),
-        lambda raw: raw[:-1] + b"\xff",  # a token outside the vocabulary
+        lambda raw: raw[:1000],
+        lambda raw: raw[:1001] + b"\xff" + raw[1002:],  # a token outside the vocabulary
     ],
 )
 def test_corrupted_token_cache_is_rebuilt(tmp_path: Path, damage: Callable[[bytes], bytes]) -> None:
@@ -210,13 +213,13 @@ def test_a_folder_without_text_is_refused(tmp_path: Path) -> None:
         load(tmp_path)
 
 
-@pytest.mark.parametrize("count", [0, 2 * MIN_HELDOUT_TOKENS - 2])
+@pytest.mark.parametrize("count", [0, 255])
 @pytest.mark.parametrize("cached", [False, True])
-def test_too_little_text_is_refused_with_the_required_amount(tmp_path: Path, count: int, cached: bool) -> None:
+def test_too_little_text_is_refused(tmp_path: Path, count: int, cached: bool) -> None:
     path = write(tmp_path / "a.txt", "x" * count)
     for _ in range(2):
-        with pytest.raises(ConfigError, match=rf"'{path}' is too small.* 2050 "):
-            load(path, tmp_path / "cache" if cached else None)
+        with pytest.raises(ConfigError, match=rf"'{path}' is too small"):
+            token_files.load_corpus(str(path), tokenizer("bytes"), tmp_path / "cache" if cached else None)
 
 
 @pytest.mark.parametrize(

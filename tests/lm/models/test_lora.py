@@ -224,7 +224,8 @@ def test_a_run_for_three_peers_is_three_times_as_long() -> None:
     for peers in (1, 3):
         invoke(f"run new {peers}.toml --init '{BASE}' --lora 4 --data {CORPUS} --peers {peers} --home home")
     one, three = Manifest.load(Path("1.toml")), Manifest.load(Path("3.toml"))
-    assert one.tokens and (three.peers, three.tokens) == (3, 3 * one.tokens)
+    assert one.tokens and three.peers == 3
+    assert three.tokens == pytest.approx(3 * one.tokens, abs=one.tokens_per_step)  # Both are rounded to whole steps.
     invoke("run new preset.toml --model gpt-nano --peers 3 --home home")
     assert Manifest.load(Path("preset.toml")).peers == 3
 
