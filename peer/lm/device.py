@@ -116,3 +116,8 @@ def expected_backend(name: str, dtype: str = "auto") -> Backend:
     is_gpu = name.startswith(("auto", "cuda")) and torch.cuda.is_available()
     default = torch.bfloat16 if is_gpu else torch.float32
     return Backend(torch.device("cuda" if is_gpu else "cpu"), DTYPES.get(dtype, default))
+
+
+def largest_gpu_bytes() -> int:
+    """Return the total memory of the largest NVIDIA or AMD GPU, without taking any of it."""
+    return max(int(torch.cuda.get_device_properties(index).total_memory) for index in range(torch.cuda.device_count()))

@@ -20,6 +20,7 @@ from importlib import resources
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
+import torch
 from huggingface_hub import constants
 from pydantic import BeforeValidator, Field
 from torch import nn
@@ -265,6 +266,7 @@ class Manifest(Run):
             # Use plain AdamW, because most published models were trained with it. The preset's learning rate scales are
             # intended for randomly initialized weights.
             run = run._with_fine_tuning_defaults()
+        causal_lm.check_unquantized(init, run.config)
         if rank or hub.is_on_hub(init):
             words = re.findall("[A-Za-z0-9][A-Za-z0-9._]*", init.name.removeprefix(hub.HUB).partition("@")[0])
             run = replace(run, name="-".join(words)[:64] or run.name)
@@ -484,7 +486,8 @@ class Manifest(Run):
     def build_on_meta(self) -> nn.Module:
         """Build the model (including any adapters) without allocating its weights."""
         model = causal_lm.build_on_meta(self.config)
-        return self.lora.inject(model) if self.lora else model
+        with torch.device("meta"):
+            return self.lora.inject(model) if self.lora else model
 
     def initial_model(self, init: Path | None = None) -> nn.Module:
         """Return the run's initial model for inference, initialized from the seed or loaded from the folder `init`.

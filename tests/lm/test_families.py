@@ -23,6 +23,7 @@ from peer.lm.models.lora import LoraConfig
 from peer.lm.models.packing import IGNORE_INDEX, START, UNLABELED, Ids, pack
 from peer.lm.training.gradient_accumulation import GradientAccumulator
 from peer.lm.training.host_memory import training_need
+from peer.lm.training.model_summary import describe_model
 from tests.lm.families import FAMILIES, VOCABULARY, WIDTH, Family, read_tensors
 
 pytestmark = pytest.mark.slow
@@ -63,6 +64,17 @@ def test_only_the_text_model_is_loaded_and_it_has_the_published_logits(family: F
     assert sum(map(torch.numel, ours.parameters())) == sum(map(torch.numel, expected))
     tokens = torch.arange(10, 50)[None]
     torch.testing.assert_close(ours(input_ids=tokens).logits, theirs(input_ids=tokens).logits)
+
+
+def test_the_documentation_lists_the_family_with_its_adapted_layers(family: Family, base: Path) -> None:
+    text = (Path(__file__).parents[2] / "docs" / "models.md").read_text()
+    rows = [line for line in text.partition("## Model families")[2].partition("\n#")[0].splitlines() if "| `" in line]
+    assert [row.split("|")[1].strip() for row in rows] == [each.title for each in FAMILIES.values()]
+    run = replace(Manifest.preset(str(base)), lora=LoraConfig(rank=RANK, files=()))
+    plan = describe_model(run)
+    adapted = plan["adapters"].partition(", on ")[2].partition(";")[0]
+    assert f"| {family.title} | `{family.architecture}` | {adapted} |" in rows
+    assert ("text model" in plan["model"]) == family.is_multimodal
 
 
 # Token ids and labels

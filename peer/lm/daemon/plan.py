@@ -11,6 +11,7 @@ from peer.lm.daemon.config import Config
 from peer.lm.daemon.run_data import DEFAULT_EPOCHS
 from peer.lm.data import source
 from peer.lm.manifest import DataConfig, Manifest
+from peer.lm.training.model_summary import describe_model
 from peer.lm.training.trainer import Trainer
 from peer.monitoring.status import Status
 from peer.replica.checkpoints.retention import default_budget
@@ -46,9 +47,7 @@ logger = logging.getLogger(__name__)
 
 def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo) -> None:
     """Log the run's model, data and length, and the expected memory usage, disk usage and traffic."""
-    parameters = sum(each.numel() for each in trainer.model.parameters())
     trained = sum(each.numel() for each in trainer.model.parameters() if each.requires_grad)
-    adapters = f" ({quantity(trained)} in LoRA adapters of rank {run.lora.rank})" if run.lora else ""
     weights_bytes, corpus = 4 * trained, info.dataset_size
     disk_bytes = config.max_disk or run.disk_budget(weights_bytes) or default_budget(weights_bytes, 3 * weights_bytes)
     hourly = size((config.max_upload or config.share * EXAMPLE_BITS_PER_S) * 3600 / 8)
@@ -61,7 +60,7 @@ def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo)
     steps = -(-run.tokens // run.tokens_per_step) if run.tokens else 0
     total_time = f", after {duration(run.rounds * run.round_seconds)}" if run.round_seconds and not run.tokens else ""
     rows = {
-        "model": f"{run.model}, {quantity(parameters)} parameters{adapters}, {run.inner.optimizer}",
+        **describe_model(run),
         "data": run.data.description + (f", about {quantity(corpus // (run.peers or 1))} tokens" if corpus else own),
         "held out": trainer.reader.split,
         "unused": trainer.reader.problems,
@@ -73,7 +72,7 @@ def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo)
         + ("; the data downloads about 3 bytes per token" if is_streamed else "")
         + (f"; quota {size(config.quota)} per month" if config.quota else ""),
     }
-    logger.info("plan:\n%s", "\n".join(f"  {name:<8} {text}" for name, text in rows.items() if text))
+    logger.info("plan:\n%s", _format_rows(rows))
     if 0 < steps < MIN_STEPS:
         logger.warning(
             f"this run has only {counted(steps, 'step')}, so the model will learn little; start one with more data or "
@@ -91,6 +90,15 @@ def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo)
 
 def _describe_batch(data: DataConfig) -> str:
     return f"{counted(data.batch, 'sequence')} of {data.sequence_length:,} tokens"
+
+
+def report_model(run: Manifest) -> None:
+    """Log the part of the plan that is known before the weights are downloaded."""
+    logger.info("model to train:\n%s", _format_rows(describe_model(run)))
+
+
+def _format_rows(rows: dict[str, str]) -> str:
+    return "\n".join(f"  {name:<8} {text}" for name, text in rows.items() if text)
 
 
 class ProgressReporter:

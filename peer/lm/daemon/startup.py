@@ -19,12 +19,13 @@ from peer import create_run
 from peer.errors import ConfigError
 from peer.lm.daemon.config import Config, RunInputs, write_options
 from peer.lm.daemon.download import download_base, download_run
+from peer.lm.daemon.plan import report_model
 from peer.lm.daemon.run_data import MissingData, complete_run, pin_corpus, pin_paths, plan_length, select_data
-from peer.lm.device import expected_backend
+from peer.lm.device import expected_backend, largest_gpu_bytes
 from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
 from peer.lm.models import configs, hub
 from peer.lm.models.quantization import require_bitsandbytes
-from peer.lm.training.host_memory import training_need
+from peer.lm.training.host_memory import check_gpu_fits, training_need
 from peer.monitoring.preparation import preparing
 from peer.net.join_link import JoinLink
 from peer.replica.checkpoints import checkpoint_list
@@ -119,7 +120,11 @@ def requested_run(config: Config) -> Manifest:
     if config.run is None and config.init is not None:  # Creating the run downloads and reads the weights.
         planned = Manifest.without_weights(config.init, config.model, config.lora, config.load_in_4bit)
         inner = replace(planned.inner, optimizer=config.inner or planned.inner.optimizer)
-        _check_machine(config, replace(planned, inner=inner))
+        # The checksum of the weights is not known yet. Any value marks the run as pretrained.
+        planned = replace(planned, inner=inner, init_hash="unknown")
+        if hub.is_on_hub(config.init):
+            report_model(planned)
+        _check_machine(config, planned)
     return Manifest.choose(
         config.run, config.model, config.inner, config.init, config.lora, config.serve_base, config.load_in_4bit
     )
@@ -132,7 +137,10 @@ def _check_machine(config: Config, run: Manifest) -> None:
     """
     if run.is_4bit:
         require_bitsandbytes()
-    training_need(run, expected_backend(config.device, config.dtype)).check()
+    backend = expected_backend(config.device, config.dtype)
+    if backend.device.type == "cuda":
+        check_gpu_fits(run, backend, largest_gpu_bytes())
+    training_need(run, backend).check()
 
 
 def _hash_request(config: Config) -> str:

@@ -26,6 +26,7 @@ from peer.errors import ConfigError
 from peer.lm.device import memory_error
 from peer.lm.models import configs, hub, quantization
 from peer.lm.models.configs import INIT_KEY, import_transformers, quiet_transformers
+from peer.lm.models.hub_client import SAFETENSORS_ADVICE
 from peer.replica.state import hash_model, is_out_of_memory, state_of
 
 Draw = Callable[[tuple[int, ...]], NDArray[np.float64]]
@@ -211,6 +212,7 @@ def read_weights(
     check_folder(folder, config)
     is_multimodal = configs.is_multimodal(config)
     empty = build_on_meta(config)
+    errors: tuple[type[Exception], ...] = (OSError, SafetensorError, *configs.config_errors())
     with quiet_transformers():
         options = quantization.loading_options(empty, dtype, quantize_on) if quantize_on else {}
         try:
@@ -226,7 +228,7 @@ def read_weights(
                 output_loading_info=True,
                 **options,
             )
-        except (OSError, SafetensorError, *configs.config_errors()) as error:
+        except errors as error:
             if is_out_of_memory(error):
                 raise memory_error(quantize_on or torch.device("cpu"), "the model's weights") from None
             why = " ".join(str(error).split())[:300]
@@ -265,16 +267,20 @@ def read_weights(
 def check_folder(folder: Path, config: dict[str, Any]) -> None:
     """Reject unsafe or unsupported weight files before any of them is loaded."""
     if not any((folder / name).is_file() for name in _PLAIN):
-        raise ConfigError(
-            f"there is no {_PLAIN[0]} in '{folder}'; use a folder written by save_pretrained in safetensors format "
-            "(pickled weights are never loaded, because they can run code)"
-        )
+        raise ConfigError(f"there is no {_PLAIN[0]} in '{folder}'; {SAFETENSORS_ADVICE}")
     _check_index(folder / _PLAIN[1])
-    if "quantization_config" in config:
-        raise ConfigError(
-            f"the weights in '{folder}' are quantized; use the original model in float32, bfloat16 or float16, "
-            "with --lora and --load-in-4bit if memory is scarce"
-        )
+    check_unquantized(folder, config)
+
+
+def check_unquantized(model: Path, config: dict[str, Any]) -> None:
+    """Raise `ConfigError` if a config says that the weights of `model`, a folder or a Hub model, are quantized."""
+    for each in (config, config.get("text_config")):
+        if isinstance(each, dict) and each.get("quantization_config"):
+            raise ConfigError(
+                f"the weights in '{model}' are quantized, so they cannot be trained; use a copy of the model in "
+                "bfloat16, float16 or float32, with --lora and --load-in-4bit if memory is scarce. Its name usually "
+                "lacks a suffix such as -FP8, -AWQ or -4bit, or ends in -BF16"
+            )
 
 
 def _check_index(index: Path) -> None:

@@ -229,7 +229,7 @@ def text_settings(config: Mapping[str, Any]) -> PretrainedConfig:
 
 def is_multimodal(config: Mapping[str, Any]) -> bool:
     """Return whether the model that is trained is only the text model within the model that a config describes."""
-    return text_settings(config).model_type != config_settings(config).model_type
+    return type(text_settings(config)) is not type(config_settings(config))
 
 
 def import_transformers() -> Any:
@@ -379,6 +379,8 @@ def _is_causal(config: dict[str, Any]) -> bool:
         return False
     text = text_settings(config)
     if text.model_type not in causal or text.model_type in _BIDIRECTIONAL:
+        return False
+    if text.is_encoder_decoder and is_multimodal(config):
         return False
     if getattr(text, "use_bidirectional_attention", None) in (True, "all"):  # an embedding model
         return False

@@ -5,6 +5,11 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
+SAFETENSORS_ADVICE = (
+    "pickled weights are never loaded, because they can run code. Use a copy in safetensors format or, if you trust "
+    "the model, make one: load it and its tokenizer with transformers, and save both with save_pretrained(FOLDER)"
+)
+
 REQUEST_TIMEOUT_S = 60.0
 
 _MAX_REASON_LENGTH = 160

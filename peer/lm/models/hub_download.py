@@ -30,7 +30,7 @@ from huggingface_hub.file_download import repo_folder_name
 from huggingface_hub.utils import filter_repo_objects  # type: ignore[attr-defined]
 
 from peer.errors import ConfigError, PeerError, Unreachable
-from peer.lm.models.hub_client import network_errors, reason
+from peer.lm.models.hub_client import SAFETENSORS_ADVICE, network_errors, reason
 from peer.system.progress import activity, log_progress
 from peer.system.units import duration, rate, size
 
@@ -45,8 +45,11 @@ STALE_S = 60.0
 
 PROGRESS_S = 10.0
 WEIGHTS = "*.safetensors"
-SUBFOLDERS = ["*/*"]
-"""Files in subfolders are skipped, because they hold the same model in other formats."""
+OTHER_FORMATS = ["*/*", "consolidated*"]
+"""Files in subfolders and Mistral's consolidated weights are skipped, because they are further copies of the model."""
+
+_WEIGHT_FILES = {"model.safetensors", "model.safetensors.index.json", "adapter_model.safetensors"}
+"""Weights can be loaded only if the repository has one of these files."""
 
 _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EACCES, errno.EPERM, errno.ENOTDIR)
 
@@ -167,7 +170,7 @@ def download_model(name: str, revision: str, patterns: list[str], wait: bool = T
 
 
 def _download_or_find_cached(name: str, revision: str, patterns: list[str], progress: _Progress) -> Path:
-    selection: dict[str, Any] = {"allow_patterns": patterns, "ignore_patterns": SUBFOLDERS}
+    selection: dict[str, Any] = {"allow_patterns": patterns, "ignore_patterns": OTHER_FORMATS}
     try:
         with _explained(name):
             info = huggingface_hub.HfApi().model_info(
@@ -184,6 +187,8 @@ def _download_or_find_cached(name: str, revision: str, patterns: list[str], prog
     files = sorted(filter_repo_objects(sizes, **selection))
     if not files:
         raise ConfigError(f"model '{name}' has no config.json and no safetensors files; choose a model that has them")
+    if WEIGHTS in patterns and _WEIGHT_FILES.isdisjoint(files):
+        raise ConfigError(f"there is no model.safetensors in model '{name}'; {SAFETENSORS_ADVICE}")
     missing = [file for file in files if not huggingface_hub.try_to_load_from_cache(name, file, revision=info.sha)]
     if missing:
         _announce(name, sum(sizes[file] for file in missing))

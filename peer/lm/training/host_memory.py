@@ -123,9 +123,7 @@ def training_need(run: Manifest, backend: Backend, processes: int = 1, gpu_bytes
         "checkpoints": staging.MIN_HOST_BYTES,
         "initial optimizer state": sum(sizes["resident"].values()),
     }
-    advice = "join a run with a smaller model"
-    if run.lora and not run.is_4bit:
-        advice += " or with --load-in-4bit"
+    advice = _advise_smaller(run, model)
     if backend.device.type != "cuda":
         length = run.data.sequence_length
         tokens = length * min(run.data.batch, max(1, MICRO_TOKENS.get(backend.device.type, 0) // length))
@@ -151,6 +149,27 @@ def training_need(run: Manifest, backend: Backend, processes: int = 1, gpu_bytes
     parts = max(parts, loading, key=lambda each: sum(each.values()))
     parts["program"] = processes * (PROCESS_BYTES + GPU_RUNTIME_BYTES)
     return MemoryNeed(f"training {run.model} on a GPU", parts, advice)
+
+
+def _advise_smaller(run: Manifest, model: _ModelSize) -> str:
+    advice = "join a run with a smaller model"
+    if not run.lora:
+        return f"{advice} or with --lora" if run.is_pretrained else advice
+    frozen = sum(each.numel() for each in model.model.parameters()) - model.trained
+    if 2 * quantization.count_quantized(model.model) > frozen:
+        return advice if run.is_4bit else f"{advice} or with --load-in-4bit"
+    return f"{advice} (--load-in-4bit saves little, because it quantizes neither experts nor embeddings)"
+
+
+def check_gpu_fits(run: Manifest, backend: Backend, gpu_bytes: int) -> None:
+    """Raise `ConfigError` if the weights and gradients of a run, which cannot be offloaded, exceed a GPU's memory."""
+    model = _ModelSize.of(run)
+    needed_bytes = model.weights_bytes(backend.dtype if run.lora else torch.float32, run.is_4bit) + 4 * model.trained
+    if needed_bytes > gpu_bytes:
+        raise ConfigError(
+            f"the weights and gradients of {run.model} take {size(needed_bytes)}, and the GPU has {size(gpu_bytes)}; "
+            f"use a larger GPU or --device cpu, or {_advise_smaller(run, model)}"
+        )
 
 
 def missing_gpu_bytes(run: Manifest, backend: Backend, gpu_bytes: int) -> int:

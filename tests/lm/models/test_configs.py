@@ -99,6 +99,7 @@ def test_an_encoder_with_is_decoder_is_accepted(tmp_path: Path) -> None:
         ({"model_type": "custom", "auto_map": {"AutoModelForCausalLM": "evil.Model"}}, "requires custom code"),
         ({"model_type": "gemma3_text", "use_bidirectional_attention": True}, "not a causal language model"),
         ({"model_type": "qwen3_vl"}, "not a causal language model"),
+        ({"model_type": "florence2"}, "not a causal language model"),
         ({"model_type": "clip"}, "not a causal language model"),
         ([1, 2], "not a JSON object"),
         ("x" * configs.CONFIG_SIZE_BYTES, "is too large"),

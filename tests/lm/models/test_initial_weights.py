@@ -152,7 +152,7 @@ def test_a_missing_shard_is_named(tmp_path: Path) -> None:
 
 
 def test_quantized_weights_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="are quantized; use the original model"):
+    with pytest.raises(ConfigError, match=r"are quantized.*use a copy"):
         causal_lm.read_weights(save_model("untied", tmp_path), LLAMA | {"quantization_config": {"bits": 4}})
 
 

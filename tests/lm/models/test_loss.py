@@ -17,7 +17,7 @@ from peer.lm.models.packing import IGNORE_INDEX
 
 TOKENS = torch.randint(64, (3, 13), generator=torch.Generator().manual_seed(0))
 SMALL = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "num_attention_heads": 2, "head_dim": 8}
-SMALL |= {"vocab_size": 64, "pad_token_id": None}
+SMALL |= {"vocab_size": 64, "pad_token_id": 0}
 CASES: list[tuple[str, dict[str, Any]]] = [
     *((kind, {"tie_word_embeddings": tied}) for kind in PLAIN_DECODERS for tied in (False, True)),
     ("mistral", {"sliding_window": 11}),
@@ -89,7 +89,9 @@ def test_packed_sequences_of_any_lengths_are_independent_and_little_padding_is_a
     model, lengths, sizes = build(kind, **changes), [2, 20, 1, 3, 2, 8], list[int]()
     inputs, targets = TOKENS[:, :-1].flatten(), TOKENS[:, 1:].flatten().clone()
     targets[22] = IGNORE_INDEX  # The third sequence has no labels.
-    pairs = [(x[None], y[None]) for x, y in zip(inputs.split(lengths), targets.split(lengths), strict=True)]
+    pairs = [
+        (x[None], y[None]) for x, y in zip(torch.split(inputs, lengths), torch.split(targets, lengths), strict=True)
+    ]
     expected = sum(causal_lm.loss(model, x, y) * y.numel() for x, y in pairs if y.numel() > 1) / 35
     embeddings = model.get_submodule("model.embed_tokens")
     embeddings.register_forward_pre_hook(lambda _, arguments: sizes.append(arguments[0].numel()))
