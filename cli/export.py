@@ -161,17 +161,20 @@ def _verifier(run: Manifest, config: Config, home: Home | None, data: str | None
     from peer.lm.device import choose_device
     from peer.lm.export.model_card import describe_data
     from peer.lm.export.verification import Verifier, verified_tokens
-    from peer.lm.training.evaluation import heldout_text
+    from peer.lm.training.evaluation import heldout_text, training_sample
 
     data_home = home or Home(HOME)
     device = choose_device("cpu" if data_home.is_running else "auto")  # Leave the GPU's memory to a running daemon.
     try:
         with activity("reading the validation data"):
             local = run if data else with_validation_data(run, data_home.path)
-            text = heldout_text(local, run.load_tokenizer(), data, home.cache if home else None, verified_tokens(run))
+            tokenizer = run.load_tokenizer()
+            cache = home.cache if home else None
+            text = heldout_text(local, tokenizer, data, cache, verified_tokens(local))
+            training = training_sample(local, tokenizer, cache) if run.is_pretrained and not data else None
         name = describe_data([data]) if data else f"the validation set of {describe_data(local.data.corpus)}"
         download_base(run, config, home)
-        return Verifier(run, text, name, device, local.data.sequence_length)
+        return Verifier(run, text, name, device, training)
     except PeerError as error:
         if data:
             raise

@@ -14,7 +14,7 @@ import click
 from peer.errors import ConfigError
 from peer.events import EventRecord
 from peer.lm.daemon.config import MODEL, REMEMBERED, Config, options_to_remember
-from peer.monitoring.wording import STATE_SOURCES
+from peer.monitoring.wording import STATE_SOURCES, describe_improvement
 from peer.system.cpu import use_one_arena
 from peer.system.home import Home
 from peer.system.progress import activity, heartbeat, loading_torch
@@ -148,6 +148,8 @@ def describe(record: EventRecord) -> str | None:
                 f"validation loss {_loss(record['loss'])} at round {record['round']}{describe_epoch(record['epoch'])} "
                 f"(best {_loss(record['best_loss'])} at round {record['best_round']})"
             )
+        case "improvement":
+            return f"the final model on your data: {describe_improvement(record)}"
         case "state-decision" if record["reason"] != "untrained":  # The start says where the weights came from.
             return str(record["detail"])
         case "skip" if record["reason"] == "state-sync":

@@ -206,6 +206,31 @@ class Evaluation(Event):
 
 
 @dataclass(frozen=True)
+class Improvement(Event):
+    """A fine-tuning run has ended, and its model was measured on this peer's own data.
+
+    round: number of completed rounds
+    since_round: round of the first model that this peer measured, or null if that model had the run's initial weights
+    training_before: loss of the first model on a fixed sample of this peer's training data, in nats per token
+    training_after: loss of the final model on that sample
+    training_tokens: number of predicted tokens in that sample
+    heldout_before: loss of the first model on this peer's held-out data
+    heldout_after: loss of the final model on that data
+    heldout_tokens: number of predicted tokens in that data
+    """
+
+    kind = "improvement"
+    round: int
+    since_round: int | None
+    training_before: float
+    training_after: float
+    training_tokens: int
+    heldout_before: float
+    heldout_after: float
+    heldout_tokens: int
+
+
+@dataclass(frozen=True)
 class ExchangeDone(Event):
     """An exchange has completed. Both peers apply the resulting delta between two inner steps.
 

@@ -17,7 +17,7 @@ from peer.replica.frozen import sample_signs
 from peer.replica.model_checks import FrozenGuard, LoadGuard, check_supported, check_unchanged, make_contiguous
 from peer.replica.replica import Offload, Replica
 from peer.replica.state import Tensors, all_finite, copy_tensors, hash_model, state_of
-from peer.replica.validator import EvalFn, Validator, in_eval_mode
+from peer.replica.validator import EvalFn, ModelObserver, Validator, in_eval_mode
 from peer.swarm import Swarm, abort, finish
 from peer.system import runtime
 from peer.system.profiling import profiled
@@ -105,6 +105,8 @@ class Optimizer(torch.optim.Optimizer):
         private_eval_fn: Like `eval_fn`, but on data that other peers cannot know, such as a few training batches that
             were drawn at random. It must use the same data in every call. If provided, it replaces `eval_fn` in
             judging another peer's weights, which that peer could have fitted to a public validation set.
+        observer: An object that measures the first and the final model of this peer. With ``non_iid``, or if
+            ``eval_fn.is_advisory`` is True, it decides instead of `eval_fn` whether the final model is degraded.
         offload: Whether to offload the outer optimizer's state (one copy of the parameters) to the CPU.
         share_frozen: Whether to include frozen parameters in checkpoints and downloads. Set to False if every peer
             loads the frozen parameters itself, as with the base model of a LoRA adapter. A joiner then compares a
@@ -137,6 +139,7 @@ class Optimizer(torch.optim.Optimizer):
         *,
         eval_fn: EvalFn | None = None,
         private_eval_fn: EvalFn | None = None,
+        observer: ModelObserver | None = None,
         offload: bool | Offload = False,
         share_frozen: bool = True,
     ) -> None:
@@ -167,6 +170,7 @@ class Optimizer(torch.optim.Optimizer):
         replica.load_hooks.append(self._repair_other_optimizers)
         validator = Validator(replica, eval_fn, self._node.events.write, lambda: in_eval_mode(model), swarm.home)
         validator.private_eval_fn = private_eval_fn
+        validator.observer = observer
         validator.default_dataset = swarm.peer_id
         validator.epoch = lambda: swarm.info.epoch(state.tokens)
         try:

@@ -15,7 +15,7 @@ from statistics import median
 from typing import Any
 
 from peer.errors import REASONS, ConfigError
-from peer.events import Evaluation, EventRecord
+from peer.events import Evaluation, EventRecord, Improvement
 from peer.monitoring.upload import Upload, merge_uploads
 from peer.run.forecast import Forecast
 from peer.system import event_log, files, runtime
@@ -87,6 +87,7 @@ class Status:
         total_tokens: Number of training tokens processed.
         loss: Training loss of the last round, or None if no round has completed or the loss was not finite.
         validation: The latest `validation` event, or None before the first evaluation and after a rollback.
+        improvement: The `improvement` event of the final model, or None if there is none.
         up_bits_per_s: Estimated upload capacity of the connection in bits per second. It can exceed `max_upload`.
         upload: What exchanges have sent in the current and the previous round, or None before the first exchange. If
             the peer is no longer averaging, this is the last period in which it was.
@@ -163,6 +164,7 @@ class Status:
     epoch: float | None = None
     swarm_tokens: int = 0
     validation: Evaluation | None = None
+    improvement: Improvement | None = None
     local_update_norm: float | None = None
     round_s: float | None = None
     round_tokens: int = 0
@@ -232,6 +234,7 @@ _NESTED: dict[str, Callable[..., object]] = {
     "stopped": Incident,
     "last_failure": Incident,
     "validation": Evaluation,
+    "improvement": Improvement,
     "upload": Upload,
     "round_upload": Upload,
     "forecast": Forecast,
@@ -276,6 +279,7 @@ def update(status: Status, record: EventRecord) -> Status:
             checkpoint_round=status.checkpoint_round,
             checkpoint_time=status.checkpoint_time,
             validation=status.validation,
+            improvement=status.improvement,
             started=record["time"],
             phase_began=record["time"],
         )
@@ -293,6 +297,8 @@ def update(status: Status, record: EventRecord) -> Status:
             status.epoch = record["epoch"]
         case "start" | "state-decision" if status.validation and status.validation.round > status.round:
             status.validation = None
+        case "improvement":
+            status.improvement = Improvement(**{each.name: record[each.name] for each in fields(Improvement)})
         case "amendment":
             status.rounds = record["rounds"]
             status.link = record["link"]
@@ -370,6 +376,7 @@ def _has_left_early(status: Status, stop: EventRecord) -> bool:
 def _add_round(status: Status, record: EventRecord) -> None:
     seconds = status.round_s = record["seconds"]
     status.tokens_per_s = record["tokens"] / seconds if seconds else None
+    status.improvement = None  # The run has been extended.
     status.round_tokens = record["tokens"]
     status.forecast = Forecast(*(record[each.name] for each in fields(Forecast))) if record.get("speedup") else None
     status.total_tokens += record["tokens"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from typing import Any
 
 STATE_SOURCES = {
     "fresh": "from the initial weights",
@@ -50,3 +51,17 @@ def describe_reasons(counts: Mapping[str, int]) -> str:
     for reason, count in counts.items():
         totals[describe_reason(reason)] += count
     return ", ".join(f"{words}: {count}" for words, count in totals.most_common())
+
+
+def describe_improvement(losses: Mapping[str, Any]) -> str:
+    """Format the fields of an `improvement` event."""
+    training, heldout = (
+        f"{losses[f'{name}_before']:.3f} → {losses[f'{name}_after']:.3f}" for name in ("training", "heldout")
+    )
+    since = "before and after fine-tuning"
+    if losses["since_round"] is not None:
+        since = f"since round {losses['since_round']}, the first model that this peer could measure"
+    return (
+        f"loss {training} on training rows and {heldout} on held-out rows "
+        f"({losses['training_tokens']:,} and {losses['heldout_tokens']:,} tokens), {since}"
+    )

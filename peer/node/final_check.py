@@ -14,7 +14,11 @@ from peer.system.home import Home
 
 
 class FinalCheck:
-    """Compares the final model with the best checkpoint and with the untrained model, on the training thread."""
+    """Compares the final model with the best checkpoint and with the untrained model, on the training thread.
+
+    The validation loss of a small set, or of one peer's part of the data, also rises if the model learns its training
+    data well. In these cases, the observer's judgment comes first.
+    """
 
     def __init__(self, validator: Validator, checkpoints: Checkpointer, home: Home) -> None:
         self._validator = validator
@@ -32,6 +36,9 @@ class FinalCheck:
         if not (is_restored and self._validation) and self._validator.validate(cancelled=cancelled):
             self._checkpoints.keep_if_best(self._replica.state, force=True)
         advice = f"Choose an earlier checkpoint from: peer status --checkpoints{self._home.option}"
+        defect = self._validator.observe_end(cancelled)
+        if defect is not None and (self._validator.is_advisory or self._replica.run.exchange.non_iid):
+            return defect and f"{defect}. {advice}"
         if (final := self._validation) is None:
             return f"its training loss has exploded. {advice}" if self._validator.has_exploded else ""
         initial = self._validator.initial

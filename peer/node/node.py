@@ -192,6 +192,7 @@ class Node:
         with activity("joining the swarm"):
             if checkpoint_list.newest(self.home.path) is None:
                 await self._reach_bootstrap()
+            await self._observe_start()
             is_resumed = await self._parts.replacer.resume(self.config.checkpoint)
             await self._parts.ending.restore()
             self.members.listeners += [self._parts.ending.observe_members, self._changed.notify]
@@ -203,6 +204,7 @@ class Node:
         if not is_resumed:
             shard = choose_shard(self.members.peer_id, self.run.shards, {each.shard for each in self.members.trainers})
             await replica.queue.run(lambda _: replica.set_shard(shard))
+        await self._observe_start()  # This peer may not have had the initial weights.
         if self.config.rounds:
             self._last_round = replica.status.round + self.config.rounds
         if has_caught_up and replica.status.is_final:
@@ -210,6 +212,10 @@ class Node:
         if has_caught_up or is_resumed:
             return "caught-up" if has_caught_up else "resumed"
         return "fresh" if self.members.live else "fresh-alone"
+
+    async def _observe_start(self) -> None:
+        if self._parts.validator.observer:
+            await self._parts.replica.queue.run(self._parts.validator.observe_start)
 
     async def _catch_up(self, is_trained: bool = True) -> bool:
         """Get the best state that is available before training, and return whether it came from another peer."""

@@ -10,7 +10,7 @@ from dataclasses import asdict
 from numbers import Real
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -41,6 +41,9 @@ The function yields nothing while the data is unavailable.
 
 The function may have a ``dataset`` attribute that identifies its data. Peers compare their losses only if the losses
 were measured on the same data. While the data is unavailable, this attribute is an empty string.
+
+If its ``is_advisory`` attribute is True, the data is too small to judge a model. The loss is then only logged: it
+raises no alarm, selects no checkpoint and is not compared with other peers' losses.
 """
 
 _ADVICE = {
@@ -58,6 +61,16 @@ class MeasuredModel(NamedTuple):
     validation: Validation
 
 
+class ModelObserver(Protocol):
+    """Measures the first and the final model of a peer. Its methods are called in eval mode on the training thread."""
+
+    def observe_start(self, round: int | None, cancelled: Callable[[], bool]) -> None:
+        """Observe a model that the peer has before it trains. `round` is None for the run's initial weights."""
+
+    def observe_end(self, round: int, cancelled: Callable[[], bool]) -> tuple[Event | None, str | None]:
+        """Return an event to log, and what is wrong with the final model ("" if nothing is, None if unknown)."""
+
+
 class Validator:
     """Measures validation losses between inner steps and logs this peer's losses and any alarms they trigger.
 
@@ -72,6 +85,7 @@ class Validator:
         initial: The validation loss of the untrained model, if it has been measured.
         epoch: Function that returns the number of completed passes over the data, used for logging.
         private_eval_fn: Like `eval_fn`, but on data that other peers cannot know. It defaults to `eval_fn`.
+        observer: Measures the first and the final model.
         default_dataset: Dataset identifier used if `eval_fn` has no ``dataset`` attribute.
         min_cost_s: Minimum time that a measurement counts against `VALIDATION_SHARE`. A simulated one takes no time.
     """
@@ -93,6 +107,7 @@ class Validator:
         self._eval_mode = eval_mode
         self._now = replica.clock.now
         self.private_eval_fn: EvalFn | None = None
+        self.observer: ModelObserver | None = None
         self.default_dataset = "shared"
         self.min_cost_s = 0.0
         self._alarms = frozenset[str]()
@@ -108,6 +123,11 @@ class Validator:
     def dataset(self) -> str:
         """Identifier of the validation set, or an empty string if no validation set is available."""
         return "" if self.eval_fn is None else getattr(self.eval_fn, "dataset", self.default_dataset)
+
+    @property
+    def is_advisory(self) -> bool:
+        """Whether the validation loss is only logged (see `EvalFn`)."""
+        return bool(getattr(self.eval_fn, "is_advisory", False))
 
     @property
     def is_due(self) -> bool:
@@ -188,7 +208,7 @@ class Validator:
         """Measure and log the validation loss. If the loss is not finite, the weights are discarded.
 
         Returns:
-            Whether a finite loss was measured.
+            Whether a finite loss was measured and stored in the training state.
         """
         try:
             validation = self.measure(cancelled) if self.dataset else None
@@ -200,11 +220,11 @@ class Validator:
             self.replica.discard_weights()
             return False
         self.record(validation, training_loss)
-        return True
+        return not self.is_advisory
 
     def remember_model(self, cancelled: Callable[[], bool] = bool) -> MeasuredModel | None:
         """Measure and copy the model. Returns None if that fails or if its loss says nothing about other models."""
-        if self.replica.run.exchange.non_iid or not self.dataset:
+        if self.replica.run.exchange.non_iid or self.is_advisory or not self.dataset:
             return None
         try:
             if (validation := self.measure(cancelled)) is not None:
@@ -233,10 +253,13 @@ class Validator:
             )
 
     def record(self, validation: Validation, training_loss: float = math.nan) -> None:
-        """Log a measurement and store it in the training state."""
-        self.replica.record_validation(validation)
+        """Log a measurement and store it in the training state, unless it is advisory."""
+        if not self.is_advisory:
+            self.replica.record_validation(validation)
         best, loss = self.monitor.add(validation, training_loss), validation.loss
         self._log(Evaluation(validation.round, self.epoch(), loss, best.loss, best.round, self._took_s))
+        if self.is_advisory:
+            return
         for what in sorted(self.monitor.alarms - self._alarms):
             detail = (
                 f"validation loss has risen from {best.loss:.3f} (round {best.round}) to {loss:.3f}: {_ADVICE[what]}. "
@@ -277,6 +300,23 @@ class Validator:
             with suppress(Cancelled, OutOfMemory):
                 loss = self._mean_loss(self.eval_fn, {}, cancelled)
                 self.initial = Validation(loss, 0, dataset) if loss is not None and math.isfinite(loss) else None
+
+    def observe_start(self, cancelled: Callable[[], bool]) -> None:
+        """Show the observer the present model, unless it is a placeholder or final."""
+        status = self.replica.status
+        if self.observer and status.weights != "missing" and not status.is_final:
+            with self._eval_mode():
+                self.observer.observe_start(None if status.weights == "initial" else status.round, cancelled)
+
+    def observe_end(self, cancelled: Callable[[], bool]) -> str | None:
+        """Show the observer the final model, log its event, and return its judgment."""
+        if self.observer is None:
+            return None
+        with self._eval_mode():
+            event, defect = self.observer.observe_end(self.replica.state.round, cancelled)
+        if event is not None:
+            self._log(event)
+        return defect
 
     def _collect_losses(self) -> dict[str, Any]:
         # Normal training losses are not saved, because a script may be restarted with other data.

@@ -83,6 +83,7 @@ class Home:
         self.events = self.path / "events.jsonl"
         self.config = self.path / "config.toml"
         self.inputs = self.path / "inputs.json"
+        self.baseline = self.path / "baseline.json"  # see `peer.lm.daemon.improvement`
         self.manifest = self.path / RUN_FILE
         self.definition = self.path / "definition.json"  # see `Run.load_definition`
         self.cache = self.path / "cache"

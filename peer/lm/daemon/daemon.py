@@ -18,7 +18,7 @@ from peer.events import EventRecord, Stop
 from peer.lm.daemon.config import Config
 from peer.lm.daemon.demo import fall_back_to_demo
 from peer.lm.daemon.plan import ProgressReporter, report_plan
-from peer.lm.daemon.setup import set_up_training
+from peer.lm.daemon.setup import set_up_meter, set_up_training
 from peer.lm.daemon.startup import open_run
 from peer.lm.daemon.trackers import event_listener
 from peer.lm.data import huggingface, token_files
@@ -147,6 +147,7 @@ class Daemon:
                 trainer.inner,
                 eval_fn=eval_fn,
                 private_eval_fn=private_fn,
+                observer=set_up_meter(self._config, self._run, self._home, trainer),
                 offload=trainer.offload,
                 share_frozen=not self._run.lora,
             )

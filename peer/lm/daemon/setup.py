@@ -16,6 +16,7 @@ from torch import nn
 from peer.errors import ConfigError, PeerError
 from peer.events import TaskInfo
 from peer.lm.daemon.config import Config
+from peer.lm.daemon.improvement import ImprovementMeter
 from peer.lm.daemon.run_data import select_data, with_own_batch
 from peer.lm.data.loader import Mixture, SourceLoader, estimate_tokens
 from peer.lm.data.sampler import Ints, heldout_batches
@@ -110,9 +111,17 @@ def set_up_training(
         lambda: _validation_windows(
             reader if data.validation == data.train else validation_loader.open(data.validation), length
         ),
+        min_sequences=_count_sequences(length) if run.is_pretrained else 0,
     )
     validation_set.windows(RESUMED_WAIT_S if checkpoint_list.newest(home.path) else NEW_WAIT_S)
     return trainer, validation_set, PrivateSample(trainer, lambda: _private_windows(validation_loader, data.validation))
+
+
+def set_up_meter(config: Config, run: Manifest, home: Home, trainer: Trainer) -> ImprovementMeter | None:
+    """Return what measures the improvement on this peer's own data, or None unless the run fine-tunes a model."""
+    if not run.is_pretrained:
+        return None
+    return ImprovementMeter(trainer, trainer.reader.select(select_data(config, run).own), home.baseline)
 
 
 def _validation_windows(reader: Mixture, length: int) -> Ints:

@@ -94,6 +94,10 @@ class Mixture:
         counts = [part.tokens for part in self._parts.values()]
         return None if None in counts else sum(filter(None, counts))
 
+    def select(self, sources: Sequence[str]) -> Mixture:
+        """Return a mixture of some of the sources, which shares their streams with this one."""
+        return Mixture(self._parts[naming.absolute(each.name)] for each in naming.parse(sources))
+
     def start(self, shard: int, epoch: int) -> Cursor:
         """Return the position at which a shard begins an epoch."""
         return Cursor(shard, dict.fromkeys(self._parts, DataCursor(epoch)))

@@ -81,4 +81,4 @@ class RowCount:
 def kept_share(conversation: Tokens, length: int) -> float:
     """Return the fraction of a conversation's labeled tokens that are among its first ``length`` tokens."""
     is_labeled = conversation < UNLABELED
-    return float(np.count_nonzero(is_labeled[:length]) / max(1, np.count_nonzero(is_labeled)))
+    return int(np.count_nonzero(is_labeled[:length])) / max(1, int(np.count_nonzero(is_labeled)))

@@ -27,17 +27,21 @@ class Measurement:
         baseline_loss: Loss of the baseline on the same text.
         baseline: Description of the baseline, such as "the initial weights".
         data: Description of the text, without local paths.
+        is_learned: Whether the loss on training data is lower than that of the baseline. It is measured only if the
+            validation loss is too high, which is also what learning a small file by heart does.
     """
 
     loss: float
     baseline_loss: float
     baseline: str
     data: str
+    is_learned: bool = False
 
     @property
     def is_broken(self) -> bool:
-        """Whether the loss is not finite or is clearly higher than that of the baseline."""
-        return not math.isfinite(self.loss) or self.loss > with_margin(self.baseline_loss, CLEAR_MARGIN)
+        """Whether the loss is not finite or is clearly higher than that of the baseline, unless `is_learned`."""
+        is_higher = self.loss > with_margin(self.baseline_loss, CLEAR_MARGIN)
+        return not math.isfinite(self.loss) or (is_higher and not self.is_learned)
 
     def __str__(self) -> str:
         return f"{self.loss:.4f} on {self.data}, compared with {self.baseline_loss:.4f} for {self.baseline}"
@@ -107,7 +111,12 @@ class ModelSource:
         """The reasons for which the model may be untrained or wrong."""
         found = []
         measured = self.measurement
-        if measured and with_margin(measured.loss, MIN_IMPROVEMENT) > measured.baseline_loss:
+        if measured and measured.is_learned:
+            found.append(
+                f"this model has learned its training data, but its validation loss is above that of "
+                f"{measured.baseline}; try it on questions that it was not trained on"
+            )
+        elif measured and with_margin(measured.loss, MIN_IMPROVEMENT) > measured.baseline_loss:
             found.append(
                 f"this model is untrained or overfitted: its validation loss is no better than that of "
                 f"{measured.baseline}; export it again later, or select another checkpoint"

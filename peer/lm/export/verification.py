@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
+import numpy as np
 import torch
 
 from peer.errors import ConfigError
-from peer.lm.data.sampler import Tokens, heldout_batches
+from peer.lm.data.sampler import Ints, Tokens, heldout_batches
 from peer.lm.export.loading import load_weights
 from peer.lm.export.model_source import Measurement, ModelSource
 from peer.lm.manifest import Manifest
@@ -36,14 +37,19 @@ class Verifier:
         text: One-dimensional array of validation token ids.
         data: Description of the text for the model card.
         device: Device to evaluate on. The CPU is used if the model does not fit.
-        length: The sequence length to which `text` was packed, if it is not that of the run.
+        training: For a fine-tuning run, training windows of shape (sequences, length + 1). The length, to which `text`
+            must be packed too, may differ from the run's.
 
     Raises:
         PeerError: If the text is empty, or if the base model of a LoRA run is unavailable.
     """
 
-    def __init__(self, run: Manifest, text: Tokens, data: str, device: torch.device, length: int = 0) -> None:
-        length = max(1, min(length or run.data.sequence_length, len(text) - 1))
+    def __init__(
+        self, run: Manifest, text: Tokens, data: str, device: torch.device, training: Ints | None = None
+    ) -> None:
+        self._training = [] if training is None else np.split(training, len(training))
+        length = run.data.sequence_length if training is None else training.shape[1] - 1
+        length = max(1, min(length, len(text) - 1))
         batch_size = max(1, MICRO_TOKENS.get(device.type, MICRO_TOKENS["cpu"]) // length)
         self._batches = list(heldout_batches(text, length, batch_size, max(MIN_WINDOWS, COMPARED_TOKENS // length)))
         self._model = run.initial_model()
@@ -57,6 +63,7 @@ class Verifier:
             self._model.to(self._device)
         with activity(_MEASURING):
             loss = mean_loss(self._model, self._batches, self._device)
+            self._training_loss = mean_loss(self._model, self._training, self._device) if self._training else math.nan
         baseline = "the base model" if run.lora else "random weights"
         self._baseline = Measurement(loss, loss, baseline if run.init_hash else "the initial weights", data)
 
@@ -72,7 +79,12 @@ class Verifier:
                 loss = mean_loss(self._model, self._batches, self._device)
         except (RuntimeError, IndexError):  # A buffer may hold indices that are out of range.
             loss = math.nan
-        return replace(self._baseline, loss=loss)
+        measurement = replace(self._baseline, loss=loss)
+        if measurement.is_broken and math.isfinite(loss) and self._training:
+            with activity(_MEASURING):
+                is_learned = mean_loss(self._model, self._training, self._device) < self._training_loss
+            return replace(measurement, is_learned=is_learned)
+        return measurement
 
     def verify_checkpoint(self, found: ModelSource) -> ModelSource:
         """Return a checkpoint's model with its measured loss.

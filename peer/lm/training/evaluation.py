@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,8 +17,9 @@ import numpy as np
 import torch
 from torch import nn
 
+from peer.errors import Cancelled, Unreachable
 from peer.lm import EVALUATED_TOKENS
-from peer.lm.data.loader import SourceLoader
+from peer.lm.data.loader import Mixture, SourceLoader
 from peer.lm.data.sampler import Ints, Tokens, heldout_batches
 from peer.lm.device import Backend
 from peer.lm.manifest import Manifest
@@ -26,9 +28,13 @@ from peer.lm.models.packing import UNLABELED, count_labels
 from peer.lm.models.tokenizer import Tokenizer
 from peer.lm.training.gradient_accumulation import MICRO_TOKENS, batch_loss
 from peer.replica.state import Tensors, l2_norm
+from peer.system import runtime
 
 COMPARED_TOKENS, MIN_WINDOWS = 16384, 8
 """Number of tokens and minimum number of windows used to compare the peers' models."""
+
+SAMPLED_TOKENS, MIN_SAMPLED_WINDOWS = 4096, 4
+SAMPLE_WAIT_S = 30.0
 
 
 @dataclass(frozen=True)
@@ -73,6 +79,32 @@ def heldout_text(
     loader = SourceLoader(tokenizer, length, run.shards, run.seed, cache)
     count = max(max_tokens, length) + 1
     return loader.open(run.data.corpus).heldout(count, length + 1) if data is None else loader.read(data, count)
+
+
+def training_sample(run: Manifest, tokenizer: Tokenizer, cache: Path | None) -> Ints:
+    """Return a fixed sample of a run's training windows, of shape (sequences, length + 1).
+
+    Raises:
+        PeerError: If the data is missing or unusable, or does not arrive within `SAMPLE_WAIT_S`.
+    """
+    loader = SourceLoader(tokenizer, run.data.sequence_length, run.shards, run.seed, cache)
+    with closing(loader.open(run.data.corpus)) as reader:
+        return read_training_sample(reader, loader.length)
+
+
+def read_training_sample(reader: Mixture, length: int) -> Ints:
+    """Return the result of `training_sample` from sources that are open."""
+    end_s = runtime.monotonic() + SAMPLE_WAIT_S
+    try:
+        windows = reader.sample(0, 0, count_sampled_windows(length), lambda: runtime.monotonic() > end_s)
+    except Cancelled:
+        raise Unreachable("the training data cannot be reached; try again later") from None
+    return np.unique(windows, axis=0)  # Small data repeats.
+
+
+def count_sampled_windows(length: int) -> int:
+    """Return the number of windows in a sample of a peer's data."""
+    return max(MIN_SAMPLED_WINDOWS, SAMPLED_TOKENS // length)
 
 
 def evaluate(

@@ -218,9 +218,13 @@ class ValidationSet:
         read: Function that returns token ids of shape (sequences, length + 1). The call is retried if it raises
             `Unreachable`.
         retry_s: Minimum time between two read attempts, in seconds.
+        min_sequences: With fewer sequences, the set `is_advisory`.
     """
 
-    def __init__(self, trainer: Trainer, read: Callable[[], Ints], retry_s: float = RETRY_S) -> None:
+    def __init__(
+        self, trainer: Trainer, read: Callable[[], Ints], retry_s: float = RETRY_S, min_sequences: int = 0
+    ) -> None:
+        self._min_sequences = min_sequences
         self._trainer = trainer
         self._read = read
         self._retry_s = retry_s
@@ -238,6 +242,11 @@ class ValidationSet:
         """Hash of the validation set, or an empty string if the set is not available yet."""
         windows = self.windows()
         return "" if windows is None else hashlib.sha256(windows.astype("<i8").tobytes()).hexdigest()[:16]
+
+    @property
+    def is_advisory(self) -> bool:
+        """Whether the set is too small to judge a model."""
+        return self._windows is not None and len(self._windows) < self._min_sequences
 
     def windows(self, timeout_s: float = 0.0) -> Ints | None:
         """Return the token ids, or None if they do not become available within the timeout."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from peer.errors import printable
 from peer.monitoring.status import AVERAGING_STATES, OFFLINE_STATES, TRAINING_STATES, Status, fold, read_status, update
 from peer.monitoring.upload import limiting_option
-from peer.monitoring.wording import describe_reason, describe_reasons
+from peer.monitoring.wording import describe_improvement, describe_reason, describe_reasons
 from peer.net.dht_keys import KEYS_PER_READ, number_of_keys
 from peer.net.link_scope import shareable
 from peer.net.records.liveness import LIFE_S, is_fresh
@@ -162,6 +162,8 @@ def _training_lines(status: Status) -> Iterator[tuple[str, str]]:
     if last := status.validation:
         best = f"best {last.best_loss:.4f} at round {last.best_round}"
         yield "validation", f"loss {last.loss:.4f} at round {last.round}, {best}"
+    if status.improvement:
+        yield "own data", describe_improvement(vars(status.improvement))
     if (round_s := status.round_s) and not status.is_auxiliary:
         waits = f"waited {status.stall_s / round_s:.1%} for exchanges, {status.data_wait_s / round_s:.1%} for data"
         speed = f"{throughput(status.round_tokens / round_s)} {status.unit}/s, {round_s:.3g} s per round, {waits}"

@@ -1,0 +1,161 @@
+"""Friends fine-tune on small and long data of their own, and each sees how much the model has learned of it."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+
+from peer.events import EventRecord
+from peer.lm.data.token_files import load_corpus
+from peer.lm.export.verification import Verifier
+from peer.lm.manifest import Manifest
+from peer.lm.models import causal_lm
+from peer.lm.models.packing import IGNORE_INDEX, PADDING, UNLABELED, split_conversations, token_ids
+from peer.lm.training.evaluation import heldout_text, training_sample
+from peer.monitoring.status import read_status
+from peer.replica.checkpoints import checkpoint
+from peer.run.schedule import ScheduleConfig
+from peer.system.home import Home
+from tests.lm.chat_templates import CONFIG, chat_run, turns
+from tests.support.memory_swarm import MemorySwarm, tiny_run
+from tests.support.process_swarm import Processes, run_peer
+
+BASE = Path("base")
+SYSTEM = "S"
+
+
+@pytest.fixture(autouse=True)
+def base_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", str(tmp_path / "assets"))
+    monkeypatch.setenv("HF_ASSETS_CACHE", str(tmp_path / "assets"))
+    chat_run(BASE.absolute())
+    model: Any = causal_lm.build_model(CONFIG, 7)  # The seed of the run would let every peer build these weights.
+    model.save_pretrained(BASE)
+
+
+def write_chats(name: str, answers: Sequence[str], question: str = "Q") -> str:
+    chats = (turns(f"{question}{number}", each, system=SYSTEM) for number, each in enumerate(answers))
+    Path(name).write_text("".join(json.dumps({"messages": each}) + "\n" for each in chats))
+    return str(Path(name).absolute())
+
+
+def heldout_loss(folder: Path, path: str) -> float:
+    """Return the loss of a saved model on the held-out conversations of a file, as transformers computes it."""
+    tokens = load_corpus(path, Manifest.from_folder(BASE.absolute()).load_tokenizer(), None, length=1024).heldout
+    model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    total = 0.0
+    for chat in split_conversations(tokens[tokens != PADDING[0]]):
+        ids = torch.tensor(token_ids(chat).tolist())
+        labels = torch.where(torch.tensor(chat < UNLABELED), ids, IGNORE_INDEX)
+        total += model(ids[None], labels=labels[None]).loss.item() * (chat < UNLABELED).sum()
+    return float(total / (tokens < UNLABELED).sum())
+
+
+def facts(count: int, seed: int = 0) -> list[str]:
+    """Return answers that say nothing about each other."""
+    draw = random.Random(seed)
+    return ["".join(chr(draw.randrange(33, 127)) for _ in range(6)) for _ in range(count)]
+
+
+@pytest.mark.realtime
+def test_friends_with_short_and_with_long_conversations_see_their_improvement(processes: Processes) -> None:
+    files = {
+        "ann": write_chats("ann.jsonl", ["aaaa"] * 30),
+        "ben": write_chats("ben.jsonl", ["bbbb"] * 30, question="long " * 60),
+    }
+    options = ("--no-lan", "--device", "cpu")
+    create = ("--init", BASE, "--lora", "4", "--peers", "2", "--tokens", "40000")
+    processes.step_s = 0.02
+    processes.start("ann", "join", *create, "--data", files["ann"], "--home", "ann", *options)
+    processes.until(lambda: processes.events("ann", "start"))
+    link = processes.events("ann", "start")[0]["link"]
+    processes.start("ben", "join", link, "--data", files["ben"], "--home", "ben", *options)
+    processes.until(lambda: all(each.poll() == 0 for each in processes.processes.values()))
+    assert Manifest.load(Path("ann/run.toml")).data.sequence_length == 128
+    assert all(each["tokens"] == 512 * each["steps"] for each in processes.events("ben", "round"))
+    run_peer("export", "merged", "--merge", "--home", "ben")
+    for name, path in files.items():
+        (found,) = processes.events(name, "improvement")
+        assert found["since_round"] is None and found["heldout_tokens"] == 2 * 5
+        assert found["heldout_before"] == pytest.approx(heldout_loss(BASE, path), rel=1e-3)
+        assert found["heldout_after"] == pytest.approx(heldout_loss(Path("merged"), path), rel=0.02)
+        assert found["training_after"] < 0.9 * found["training_before"]
+        for text in (processes.log(name), run_peer("status", "--home", name).stdout):
+            assert f"{found['heldout_before']:.3f} → {found['heldout_after']:.3f}" in text
+        assert "2 of 30 conversations" in processes.log(name)
+
+
+def fine_tuning_run(rank: int | None, corpus: str, rounds: int, lr: float = 0.01) -> Manifest:
+    new = Manifest.from_weights(BASE.absolute(), rank=rank)
+    like = tiny_run(rounds=rounds)
+    return replace(
+        like,
+        **{name: getattr(new, name) for name in ("model", "config", "tokenizer", "chat", "lora", "init_hash")},
+        data=replace(like.data, corpus=(corpus,), batch=4, sequence_length=256),
+        inner=replace(new.inner, lr=lr),
+        exchange=replace(like.exchange, non_iid=new.exchange.non_iid),
+        schedule=ScheduleConfig(),
+    )
+
+
+async def finish(swarm: MemorySwarm, *names: str) -> list[EventRecord]:
+    """Wait for the end of the run, and return each peer's improvement."""
+    await swarm.end()
+    return [swarm.events(each, "improvement")[-1] for each in names]
+
+
+@pytest.mark.virtual
+@pytest.mark.slow
+@pytest.mark.parametrize("rank", [4, None])
+async def test_the_baseline_is_the_first_model_that_a_peer_has_had_on_its_own_data(rank: int | None) -> None:
+    corpus = write_chats("ann.jsonl", ["aaaa"] * 30)
+    own = write_chats("ben.jsonl", ["bbbb"] * 100)
+    swarm = MemorySwarm(Path.cwd(), fine_tuning_run(rank, corpus, rounds=10))
+    swarm.join("ann", init=BASE)
+    await swarm.train(2, "ann")
+    await swarm.peers["ann"].stop()
+    swarm.join("ann")
+    await swarm.train(1, "ann")
+    swarm.join("ben", data=(corpus, own))
+    ann, ben = await finish(swarm, "ann", "ben")
+    assert ann["since_round"] is None and ann["heldout_before"] == pytest.approx(heldout_loss(BASE, corpus), rel=1e-3)
+    assert ben["heldout_tokens"] == 5 * 5 and ben["training_after"] < ben["training_before"]
+    if rank:
+        assert ben["since_round"] is None
+        assert ben["heldout_before"] == pytest.approx(heldout_loss(BASE, own), rel=1e-3)
+    else:
+        assert ben["since_round"] >= 3
+    swarm.join("ben", data=(corpus, own), serve=True)
+    await swarm.until(lambda: swarm.peers["ben"].phase == "serving")
+    await swarm.stop()
+    shown = read_status(Home("ben")).improvement
+    assert shown and vars(shown) == pytest.approx({name: ben[name] for name in vars(shown)})
+
+
+@pytest.mark.virtual
+@pytest.mark.slow
+@pytest.mark.parametrize("is_ruined", [False, True])
+async def test_facts_that_are_learned_by_heart_are_no_defect_but_a_ruined_model_is(is_ruined: bool) -> None:
+    corpus = write_chats("facts.jsonl", facts(30))
+    run = fine_tuning_run(None, corpus, rounds=3 if is_ruined else 30, lr=3.0 if is_ruined else 0.01)
+    swarm = MemorySwarm(Path.cwd(), run)
+    swarm.join("ann", init=BASE)
+    (found,) = await finish(swarm, "ann")
+    assert swarm.events("ann", "validation") and found["heldout_after"] > 1.2 * found["heldout_before"]
+    assert swarm.peers["ann"].verdict == ("degraded" if is_ruined else "one-model")
+    alarms = swarm.events("ann", "alarm")
+    assert is_ruined or (not alarms and found["training_after"] < 0.5 * found["training_before"])
+    tokenizer = run.load_tokenizer()
+    text = heldout_text(run, tokenizer, None, None)
+    verifier = Verifier(run, text, "facts", torch.device("cpu"), training_sample(run, tokenizer, None))
+    saved = checkpoint.load(Path("ann"), run.run_id)
+    assert saved and verifier.measure(saved.state.model_tensors).is_broken == is_ruined
