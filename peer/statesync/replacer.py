@@ -32,7 +32,7 @@ from peer.replica.state import State, describe_mismatch, is_statistic, shapes_of
 from peer.replica.temporary_copy import temporary_copy
 from peer.replica.validator import Validator
 from peer.run.amendment import Rollback
-from peer.statesync.replacement import Decision, Group, Losses, RunTerms, SwarmView, decide_replacement
+from peer.statesync.replacement import NOISE_MARGIN, Decision, Group, Losses, RunTerms, SwarmView, decide_replacement
 from peer.system.home import Home
 from peer.system.units import duration
 
@@ -301,7 +301,8 @@ class StateReplacer:
             # With different data, the others may have forgotten all that this peer's model knows about its own.
             losses = Losses(max(own_loss, self._untrained_loss or own_loss), donor_loss)
             # A newcomer has nothing to lose, and an honest swarm may have overfitted, or never seen data like its own.
-            if view.needs_state and donor_loss > own_loss and (is_confirmed or view.run.non_iid):
+            is_no_better = with_margin(donor_loss, NOISE_MARGIN if view.run.non_iid else 0.0) > own_loss
+            if view.needs_state and is_no_better and (is_confirmed or view.run.non_iid):
                 losses = None
         decision = decide_replacement(view, group, losses)
         if decision.replaces and donor_loss is not None:

@@ -15,7 +15,7 @@ from peer.net.records.validation import Validation
 from peer.replica.replica import Replica
 from peer.replica.state import State
 from peer.replica.validator import Validator
-from peer.statesync.replacement import Group
+from peer.statesync.replacement import NOISE_MARGIN, Group
 from peer.statesync.replacer import RecoveryPolicy, StateReplacer
 from peer.system.home import Home
 
@@ -113,6 +113,16 @@ def test_the_old_weights_are_saved_first_and_a_rollback_forgets_the_best_loss(ge
     state = replace(trained_replica(5.0, 1).capture(), generation=generation)
     StateReplacer(validator, HOME, lambda _: None, checkpoints).consider(state, GROUP)
     assert saved == [1, 5] and (validator.monitor is monitor) == (not generation)
+
+
+@pytest.mark.parametrize("donor_loss", [2.0, 2.99, 3.5, 9.0])
+def test_a_newcomer_with_other_data_adopts_a_model_whatever_it_has_learned_of_that_data(donor_loss: float) -> None:
+    weight = torch.nn.Parameter(torch.full((3,), 3.0))
+    run = replace(RUN, exchange=replace(RUN.exchange, non_iid=True))
+    replica = Replica(run, State({"w": weight}, {}, init_hash="a"), torch.optim.Adam([weight]))
+    replacer = StateReplacer(Validator(replica, lambda: weight[0], lambda _: None), HOME, lambda _: None)
+    group = Group(frozenset("b"), GROUP.summary, sole_trainer="b", min_gain=NOISE_MARGIN)
+    assert replacer.consider(trained_replica(donor_loss, 0).capture(), group).replaces
 
 
 def test_untrained_weights_do_not_displace_the_last_replaced_checkpoint() -> None:
