@@ -18,7 +18,7 @@ from peer.system.progress import activity, loading_torch
 from peer.system.signals import Interrupts, interrupt_main_thread
 from peer.system.units import size
 
-from .help import Command, checkpoint_option, examples, option
+from .help import Command, base_option, checkpoint_option, examples, option
 
 
 @click.command(
@@ -30,6 +30,7 @@ from .help import Command, checkpoint_option, examples, option
 @click.argument("model", type=click.Path(path_type=Path), required=False)
 @option("--home", type=click.Path(path_type=Path), metavar="FOLDER", help=f"The peer's home folder.  [default: {HOME}]")
 @checkpoint_option
+@base_option
 @option("--data", metavar="SOURCE", help="Data to evaluate on, in any format that `peer join --data` accepts.")
 @option(
     "--tokens",
@@ -45,6 +46,7 @@ def command(
     model: Path | None,
     home: Path | None,
     checkpoint: str | None,
+    base: Path | None,
     data: str | None,
     tokens: int,
     device: str,
@@ -68,7 +70,7 @@ def command(
         from peer.lm.training.evaluation import evaluate, heldout_text
 
     where = choose_device(device)
-    found = load_model(expand_user(model or HOME), checkpoint)
+    found = load_model(expand_user(model or HOME), checkpoint, base)
     data_home = home if found.round is None else model  # `round` is set only for models loaded from a home
     run = found.run if data else with_validation_data(found.run, data_home or HOME)
     text = heldout_text(run, found.tokenizer, data, found.cache, tokens)

@@ -13,15 +13,25 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from peer.errors import PeerError
-from peer.lm.daemon.config import Config
+from peer.lm.daemon.config import Config, RunInputs
 from peer.membership import member_list
 from peer.net.join_link import PREFIX
 from peer.system.cpu import release_freed_memory
 from peer.system.home import HOME, Home
 from peer.system.progress import activity, loading_torch
 from peer.system.signals import Interrupts, interrupt_main_thread
+from peer.system.units import size
 
-from .help import Command, bootstrap_option, checkpoint_option, examples, home_option, link_argument, option
+from .help import (
+    Command,
+    base_option,
+    bootstrap_option,
+    checkpoint_option,
+    examples,
+    home_option,
+    link_argument,
+    option,
+)
 
 if TYPE_CHECKING:
     from peer.lm.export.model_source import ModelSource
@@ -47,6 +57,8 @@ logger = logging.getLogger("peer")
 @home_option
 @checkpoint_option
 @option("--merge", is_flag=True, help="For a LoRA run, write the complete model instead of the adapter.")
+@base_option
+@option("--float32", is_flag=True, help="Do not round the trained weights to the dtype of the base model.")
 @option("--data", metavar="SOURCE", help="Data to measure the loss on.  [default: the run's validation set]")
 @option("--no-eval", is_flag=True, help="Do not measure the loss, which can take minutes for a large model on a CPU.")
 @option(
@@ -60,7 +72,7 @@ logger = logging.getLogger("peer")
 )
 @bootstrap_option
 @activity("exporting")
-def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
+def command(out: Path, count: int | None, merge: bool, base: Path | None, float32: bool, **flags: Any) -> None:
     """Export a model in transformers format to the new folder OUT.
 
     By default, a checkpoint of the local peer is exported. If a join link (LINK) is given, the model is instead
@@ -71,8 +83,8 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
     is clearly worse than the initial weights is refused.
 
     The output folder contains the weights, configuration and tokenizer in transformers format, as well as a model card
-    and the run's manifest. The daemon does not need to be stopped. To download from an invitation-only run, use your
-    personal link.
+    and the run's manifest. A fine-tuned model has the layout, the untouched tensors and the other files of its base
+    model. The daemon does not need to be stopped. To download from an invitation-only run, use your personal link.
     """
     from_swarm = bool(count or flags["link"])
     if flags["data"] and flags["no_eval"]:
@@ -87,6 +99,7 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
     config, home = _settings(flags)
     with loading_torch():
         from peer.lm.daemon.download import download_base, download_run
+        from peer.lm.export.model_card import loading_code
         from peer.lm.export.model_folder import check_free, write_model
         from peer.lm.manifest import Manifest
 
@@ -98,6 +111,7 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
         run = Manifest.load(Home(config.home).manifest)
     if merge or not (run.lora and flags["no_eval"]):
         _check_memory(run, from_swarm, evaluates=not flags["no_eval"], merge=merge)
+    base = _find_base(run, home, base)
     # An adapter refers to its base model by a path in the cache if that model is not on the Hub.
     is_base_served = run.lora is not None and not run.lora.base and run.lora.serve == "always"
     if (run.lora and merge) or (is_base_served and from_swarm):
@@ -106,19 +120,41 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
     # Only a peer of the run knows the work of members who have left.
     if home and home.amendment(run.run_id).exists() and (known := member_list.read(home.swarm)) and known.credits:
         found = replace(found, credits=known.credits)
-    gc.collect()  # Free the model that measured the loss before another one is built.
+    if found.measurement:
+        gc.collect()  # Free the model that measured the loss before another one is built.
     release_freed_memory()
-    write_model(found, run, out, merge)
+    with activity("writing the model"):
+        layout = write_model(found, run, out, merge, base, float32)
     click.echo(f"Wrote '{out}': run {run.name} at {found}.")
     click.echo(f"Validation loss: {found.validation_loss}.")
-    for warning in found.warnings:
+    for warning in (*found.warnings, *layout.warnings(run)):
         logger.warning("warning: %s", warning)
-    click.echo("Load the adapter (requires peft and the base model):" if run.lora and not merge else "Load it with:")
-    click.echo("  from transformers import AutoModelForCausalLM, AutoTokenizer")
-    click.echo(f"  model = AutoModelForCausalLM.from_pretrained({str(out)!r})")
-    click.echo(f"  tokenizer = AutoTokenizer.from_pretrained({str(out)!r})")
-    if run.is_4bit and not merge:
-        click.echo("The adapter was trained on a 4-bit base model. The model card shows how to load it that way.")
+    click.echo("Load the adapter (requires peft and the base model):" if layout.is_adapter else "Load it with:")
+    for line in loading_code(run, layout, repr(str(out)), repr(str(run.base_cache))):
+        click.echo(f"  {line}")
+
+
+def _find_base(run: Manifest, home: Home | None, given: Path | None) -> Path | None:
+    """Return the verified folder of the base model that is given, or that a full fine-tuning run started from.
+
+    Raises:
+        PeerError: If a given folder is not the run's base model.
+    """
+    if run.lora:
+        return run.lora.find_base(run.base_cache, given) if given else None
+    if not (run.init and run.init_hash):
+        if given:
+            raise click.UsageError("This run has no base model; omit --base.")
+        return None
+    if given:
+        return run.init.verified_folder(given)
+    for source in filter(None, (RunInputs.load(home).init if home else "", run.init.base)):
+        try:
+            with activity(f"fetching the base model ({size(run.init.size_bytes)})"):
+                return run.init.verified_folder(Path(source), wait=False)
+        except PeerError as error:
+            logger.warning("%s", error)
+    return None
 
 
 def _check_memory(run: Manifest, from_swarm: bool, evaluates: bool, merge: bool) -> None:
@@ -127,7 +163,7 @@ def _check_memory(run: Manifest, from_swarm: bool, evaluates: bool, merge: bool)
     from peer.lm.training.host_memory import export_need
 
     has_gpu = evaluates and expected_backend("auto").device.type == "cuda"
-    if warning := export_need(run, from_swarm, has_gpu, merge).check():
+    if warning := export_need(run, from_swarm, has_gpu, merge, evaluates).check():
         logger.warning("%s", warning)
 
 

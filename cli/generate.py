@@ -17,7 +17,7 @@ from peer.system.home import HOME
 from peer.system.progress import activity
 from peer.system.signals import Interrupts, interrupt_main_thread
 
-from .help import Command, examples, option
+from .help import Command, base_option, examples, option
 
 CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """Terminal control characters, except for newline and tab."""
@@ -42,6 +42,7 @@ CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
     help="Model to use instead of the peer's checkpoint: a folder written by peer export or transformers, or "
     "hf:OWNER/NAME on the Hugging Face Hub.",
 )
+@base_option
 @option("--tokens", type=click.IntRange(1), default=200, metavar="N", help="Maximum new tokens.  [default: 200]")
 @option(
     "--temperature",
@@ -63,6 +64,7 @@ def command(
     prompt: str | None,
     home: Path | None,
     model: Path | None,
+    base: Path | None,
     tokens: int,
     temperature: float,
     top_p: float,
@@ -85,7 +87,7 @@ def command(
         from peer.lm.export.loading import load_model
         from peer.lm.models.generation import generate_text
 
-        found = load_model(expand_user(model or home or HOME))
+        found = load_model(expand_user(model or home or HOME), base=base)
     if raw:
         found.tokenizer.chat = None
     if not found.tokenizer.chat:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any, TypeVar
 
 import click
@@ -110,8 +111,9 @@ def option(*names: str, **kwargs: Any) -> Callable[[F], F]:
 SETTINGS = {
     "Run": {
         "--run FILE": "Manifest of the run (TOML).",
-        "--init FOLDER": "Initial weights: a folder written by transformers, an adapter from `peer export`, or "
-        "hf:OWNER/NAME on the Hugging Face Hub.",
+        "--init FOLDER": "Initial weights: a folder written by transformers, a LoRA adapter, or hf:OWNER/NAME on the "
+        "Hugging Face Hub.",
+        "--base FOLDER": "The base model of an adapter, if this machine does not find it.",
         "--lora RANK": "Freeze the --init model and train LoRA adapters of this rank, such as 16.",
         "--load-in-4bit": "Quantize the base model of a new LoRA run to 4 bits (QLoRA), so that an 8B model fits a "
         "12 GB GPU. Every peer needs bitsandbytes.",
@@ -217,5 +219,11 @@ def _join_link_parts(context: click.Context, parameter: click.Parameter, parts: 
 link_argument = click.argument("link", nargs=-1, metavar="[LINK]", callback=_join_link_parts)
 home_option = settings("home")
 bootstrap_option = settings("bootstrap")
+base_option = option(
+    "--base",
+    type=click.Path(path_type=Path),
+    metavar="FOLDER",
+    help="The base model of a fine-tuned model, if this machine does not find it.",
+)
 checkpoint_option = settings("checkpoint")
 inner_option = settings("inner")

@@ -25,7 +25,7 @@ DEFAULT_EXAMPLES = 5
     ),
 )
 @model_option(MODEL)
-@settings("run", "init", "lora", "data", "home")
+@settings("run", "init", "base", "lora", "data", "home")
 @option(
     "--examples",
     "count",
@@ -49,9 +49,9 @@ def command(count: int, **flags: Any) -> None:
     from peer.lm.manifest import Manifest
 
     if config.init and not flags["run"]:
-        run = Manifest.without_weights(config.init, config.model, config.lora)
+        run = Manifest.without_weights(config.init, config.model, config.lora, base=config.base)
     else:
-        run = Manifest.choose(config.run, config.model, init=config.init)
+        run = Manifest.choose(config.run, config.model, init=config.init, base=config.base)
     tokenizer = run.load_tokenizer()
     data = select_data(config, run)
     length = with_own_batch(run, data, cache=None).data.sequence_length

@@ -57,8 +57,8 @@ def command() -> None:
 @command.command(name="new", cls=Command, epilog=examples("peer run new our-run.toml --data hf:allenai/c4:en"))
 @click.argument("file", type=click.Path(path_type=Path))
 @model_option(MODEL)
-@settings("run", "init", "lora", "load_in_4bit", "serve_base", "inner", "data", "tokens", "epochs", "duration", "peers")
-@settings("invitation_only", "bootstrap", "home")
+@settings("run", "init", "base", "lora", "load_in_4bit", "serve_base", "inner", "data", "tokens", "epochs", "duration")
+@settings("peers", "invitation_only", "bootstrap", "home")
 @option("--name", metavar="NAME", help="Name of the run.  [default: the model's name]")
 @activity("creating the run")
 def new(file: Path, data: tuple[str, ...], name: str | None, **flags: Any) -> None:
@@ -74,7 +74,14 @@ def new(file: Path, data: tuple[str, ...], name: str | None, **flags: Any) -> No
         from peer.run.organizer import create_run
 
     run = Manifest.choose(
-        config.run, config.model, config.inner, config.init, config.lora, config.serve_base, config.load_in_4bit
+        config.run,
+        config.model,
+        config.inner,
+        config.init,
+        config.lora,
+        config.serve_base,
+        config.load_in_4bit,
+        config.base,
     )
     run = replace(run, name=name or run.name, peers=config.peers or run.peers)
     run = replace(run, data=replace(run.data, corpus=data or run.data.corpus))
@@ -99,6 +106,7 @@ def new(file: Path, data: tuple[str, ...], name: str | None, **flags: Any) -> No
     where = "".join(f" --bootstrap {address}" for address in config.bootstrap)
     base = run.lora.base if run.lora and not run.init_hash else ""
     where += f" --init {shlex.quote(base or str(config.init))}" if config.init else ""
+    where += f" --base {shlex.quote(str(config.base))}" if config.base else ""
     click.echo(f"Start it:   peer join --run {shlex.quote(str(file))}{where}{home.option}")
     if config.invitation_only:
         click.echo(f"Invite:     peer run invite NAME{home.option}")

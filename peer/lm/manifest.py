@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
 import torch
-from huggingface_hub import constants
 from pydantic import BeforeValidator, Field
 from torch import nn
 
@@ -29,13 +28,15 @@ from peer.errors import ConfigError, ProtocolError
 from peer.lm.data import source
 from peer.lm.definition import MAX_WARMUP_SHARE, min_warmup_tokens
 from peer.lm.models import causal_lm, configs, hub, tokenizer
+from peer.lm.models.adapter_files import base_model_of, is_adapter, read_adapter, read_rank
+from peer.lm.models.base_files import BaseFiles, cache_folder
 from peer.lm.models.chat import ChatFormat, extract_format
-from peer.lm.models.lora import LoraConfig, base_model_of, is_adapter, read_adapter
-from peer.lm.models.redistribution import report_redistribution
+from peer.lm.models.lora import LoraConfig
+from peer.lm.models.redistribution import choose_serving, report_redistribution
 from peer.lm.models.tokenizer import Tokenizer
 from peer.lm.optim.config import InnerConfig
 from peer.net.records.token_count import MIN_ROUNDS
-from peer.replica.state import hash_tensors, shapes_of, state_of
+from peer.replica.state import hash_tensors
 from peer.run.amendment import UNLIMITED_ROUNDS
 from peer.run.definition import OMITTED, RESTRICTED, FetchFile, OuterConfig, Run
 from peer.run.schedule import ScheduleConfig
@@ -116,6 +117,7 @@ class Manifest(Run):
         data: The corpus and the batch size.
         chat: The format of conversations, or None if the model has no supported chat template.
         lora: If set, the base model is frozen and only LoRA adapters are trained.
+        init: The base model of a run that fine-tunes all weights. Only exports need it.
         inner: The inner optimizer.
     """
 
@@ -128,6 +130,7 @@ class Manifest(Run):
     data: DataConfig
     chat: ChatFormat | None = None
     lora: LoraConfig | None = None
+    init: BaseFiles | None = None
     inner: InnerConfig
 
     @classmethod
@@ -214,31 +217,39 @@ class Manifest(Run):
         rank: int | None = None,
         serve_base: bool | None = None,
         load_in_4bit: bool = False,
+        base: Path | None = None,
     ) -> Manifest:
         """Return a run that fine-tunes a pretrained model.
 
         Args:
             init: A folder or hf:OWNER/NAME. If the model was exported with `peer export`, the new run inherits the
-                settings of the original run. An exported adapter is trained further.
+                settings of the original run. An adapter is trained further.
             model: If given, the model configuration to use instead of the folder's config.json.
             rank: If given, LoRA adapters of this rank are trained instead of all weights.
             serve_base: Whether peers serve the base model of a LoRA run (see `peer.lm.models.redistribution`).
             load_in_4bit: Whether the base model of a LoRA run is quantized.
+            base: If `init` is an adapter, the base model to use instead of the one that it names.
 
         Raises:
             PeerError: If the model cannot be downloaded or loaded.
         """
-        run = cls.without_weights(init, model, rank, load_in_4bit)
-        folder = hub.local_folder(base := base_model_of(init))
-        if run.lora:
-            causal_lm.check_folder(folder, run.config)
-            init_hash = run._hash_adapter(init) if is_adapter(init) else ""
-            return replace(run, lora=run.lora.with_base(base, serve_base), init_hash=init_hash).check()
-        return replace(run, init_hash=causal_lm.weights_hash_of_folder(folder, run.config)).check()
+        run = cls.without_weights(init, model, rank, load_in_4bit, base)
+        folder = hub.local_folder(origin := base_model_of(init, base))
+        if run.lora is None:
+            init_hash = causal_lm.weights_hash_of_folder(folder, run.config)
+            return replace(run, init_hash=init_hash, init=BaseFiles(files=()).with_files_of(origin)).check()
+        causal_lm.check_folder(folder, run.config)
+        lora = run.lora.with_files_of(origin)
+        if run.lora.files:  # An exported adapter knows its base model, of which --base is only a copy.
+            run.lora.check_files(lora.files, origin)
+            lora = run.lora if base and run.lora.base else lora
+        lora = replace(lora, serve=choose_serving(Path(lora.base or origin), serve_base))
+        init_hash = "" if origin == init else hash_tensors(read_adapter(init, run.build_on_meta(), run.config))
+        return replace(run, lora=lora, init_hash=init_hash, init=None).check()
 
     @classmethod
     def without_weights(
-        cls, init: Path, model: str = "", rank: int | None = None, load_in_4bit: bool = False
+        cls, init: Path, model: str = "", rank: int | None = None, load_in_4bit: bool = False, base: Path | None = None
     ) -> Manifest:
         """Return the run of `from_weights` without downloading or reading the weights.
 
@@ -252,10 +263,11 @@ class Manifest(Run):
             raise ConfigError("--load-in-4bit freezes the model, so it needs adapters; add --lora 16")
         folder = hub.local_folder(init, with_weights=False)
         if is_adapter(folder):
-            return cls._from_adapter(init)
+            return cls._from_adapter(folder, load_in_4bit, base)
         if os.path.exists(folder / RUN_FILE) and os.path.exists(folder / "config.json"):
             run = replace(cls.load(folder / RUN_FILE).unsigned(), peers=None)
-            run = replace(run, config=configs.resolve_config(model)) if model else run
+            if model or run.init:  # An export may lack parts of its run's base model.
+                run = replace(run, config=configs.resolve_config(model or str(folder)))
             if run.data.paths:
                 raise ConfigError(
                     f"'{folder / RUN_FILE}' refers to the local path {run.data.paths[0]!r}; rename that manifest, "
@@ -278,21 +290,19 @@ class Manifest(Run):
         return run
 
     @classmethod
-    def _from_adapter(cls, folder: Path) -> Manifest:
-        """Return the run of an exported adapter. Its batch is reset, because it was fitted to other data."""
+    def _from_adapter(cls, folder: Path, load_in_4bit: bool, base: Path | None) -> Manifest:
+        """Return the run that trains an adapter further."""
         run = cls.load(folder / RUN_FILE) if os.path.exists(folder / RUN_FILE) else None
-        if run is None or run.lora is None or run.data.paths:
-            raise ConfigError(
-                f"'{folder}' is an adapter, but not a folder from peer export; merge it into its base model first"
-            )
-        return replace(run.unsigned(), peers=None, data=run._with_lora_defaults().data)
-
-    def _hash_adapter(self, folder: Path) -> str:
-        """Return the `init_hash` of a run that starts from an adapter."""
-        state, adapter = state_of(self.build_on_meta(), with_frozen=False), read_adapter(folder)
-        if shapes_of(adapter) != shapes_of(state.model_tensors):
-            raise ConfigError(f"the adapter in '{folder}' cannot be trained further; use: peer export --merge")
-        return hash_tensors(adapter)
+        if run and run.lora and not run.data.paths:  # The batch is reset, because it was fitted to other data.
+            return replace(run.unsigned(), peers=None, data=run._with_lora_defaults().data)
+        rank = read_rank(folder)
+        origin = base_model_of(folder, base)
+        if is_adapter(hub.local_folder(origin, with_weights=False)):
+            raise ConfigError(f"the base model '{origin}' is itself an adapter; pass a complete model with --base")
+        run = cls.without_weights(origin, rank=rank, load_in_4bit=load_in_4bit)
+        if (folder / tokenizer.FILE).is_file():  # It may have another chat template than the base model.
+            return replace(run, tokenizer=os.path.abspath(folder / tokenizer.FILE), chat=None)._with_chat_format()
+        return run
 
     @classmethod
     def choose(
@@ -304,6 +314,7 @@ class Manifest(Run):
         rank: int | None = None,
         serve_base: bool | None = None,
         load_in_4bit: bool = False,
+        base: Path | None = None,
     ) -> Manifest:
         """Build a manifest from the command-line options of the same names. `rank` is the value of --lora.
 
@@ -312,13 +323,15 @@ class Manifest(Run):
         Raises:
             ConfigError: If the manifest file contradicts another option.
         """
+        if base and init is None:
+            raise ConfigError("--base locates the base model of an adapter; add --init ADAPTER, or use --init instead")
         if run is None:
             if rank and init is None:
                 raise ConfigError("--lora needs a base model; add --init FOLDER or --init hf:OWNER/NAME")
             preset = (
                 cls.preset(model)._with_chat_format()
                 if init is None
-                else cls.from_weights(init, model, rank, serve_base, load_in_4bit)
+                else cls.from_weights(init, model, rank, serve_base, load_in_4bit, base)
             )
             manifest = preset if inner is None else preset.with_optimizer(inner)
         else:
@@ -326,7 +339,9 @@ class Manifest(Run):
         manifest.check_lora(rank, load_in_4bit)
         manifest.check_serving(serve_base)
         if init is not None:
-            report_redistribution(base_model_of(init), manifest.lora.serve if manifest.lora else None)
+            lora = manifest.lora
+            origin = Path(lora.base) if base and lora and lora.base else base_model_of(init, base)
+            report_redistribution(origin, lora.serve if lora else None)
         return manifest
 
     @classmethod
@@ -477,11 +492,8 @@ class Manifest(Run):
 
     @property
     def base_cache(self) -> Path:
-        """Folder for the base model of a LoRA run.
-
-        Each run has a separate folder, so that its base model is never served to peers of another run.
-        """
-        return Path(constants.HF_ASSETS_CACHE) / "peerloom" / self.run_id
+        """Folder for the base model of a LoRA run."""
+        return cache_folder(self.run_id)
 
     def build_on_meta(self) -> nn.Module:
         """Build the model (including any adapters) without allocating its weights."""

@@ -295,7 +295,7 @@ async def test_a_16_bit_base_on_the_device_trains_with_a_float32_base_on_the_cpu
     model: Any = causal_lm.build_model(QWEN3, 0)
     model.save_pretrained(base := tmp_path / "base")
     swarm = MemorySwarm(
-        tmp_path, real_time_run(rounds=1000, config=QWEN3, lora=LoraConfig(rank=4, files=()).with_base(base))
+        tmp_path, real_time_run(rounds=1000, config=QWEN3, lora=LoraConfig(rank=4, files=()).with_files_of(base))
     )
     swarm.join("ann", init=base, dtype=dtype)
     await swarm.train(4, "ann")

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import re
+import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -10,12 +13,16 @@ import numpy as np
 import peft
 import pytest
 import torch
+import transformers
 from datasets import Dataset
+from safetensors.torch import load_file
 from torch import nn
-from transformers import AutoTokenizer, BitsAndBytesConfig
+from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoModelForCausalLM, AutoTokenizer, BitsAndBytesConfig
 from trl import SFTConfig, SFTTrainer
 
+from peer.errors import ConfigError
 from peer.lm.device import Backend
+from peer.lm.export.loading import load_model
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, quantization
 from peer.lm.models.configs import ModelShape
@@ -25,6 +32,7 @@ from peer.lm.training.gradient_accumulation import GradientAccumulator
 from peer.lm.training.host_memory import training_need
 from peer.lm.training.model_summary import describe_model
 from tests.lm.families import FAMILIES, VOCABULARY, WIDTH, Family, read_tensors
+from tests.lm.trained_home import invoke, save_home
 
 pytestmark = pytest.mark.slow
 
@@ -192,3 +200,99 @@ def test_the_memory_estimate_covers_the_weights_in_4_bits(base: Path) -> None:
 
 
 # Exports
+
+PROMPT = torch.arange(10, 34)[None]
+
+
+@pytest.fixture
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Work in a new folder, with an empty cache."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", str(tmp_path / "assets"))
+
+
+def save_trained_home(base: Path, method: str) -> torch.Tensor:
+    """Write the home of a peer that has changed every trainable weight, and return its model's logits."""
+    run = Manifest.from_weights(base, rank=None if method == "all" else RANK, load_in_4bit=method == "qlora")
+    model, generator = training_model(base, method), torch.Generator().manual_seed(1)
+    for weight in causal_lm.trained_parameters(model).values():
+        weight.data.add_(0.02 * torch.randn(weight.shape, generator=generator))
+    save_home(run, model)
+    return logits_of(model)
+
+
+def logits_of(model: Any) -> torch.Tensor:
+    with torch.no_grad():
+        return model.train()(input_ids=PROMPT).logits  # type: ignore[no-any-return]
+
+
+def assert_logits(model: Any, expected: torch.Tensor) -> None:
+    torch.testing.assert_close(logits_of(model), expected, rtol=0, atol=2e-4)
+
+
+@pytest.mark.usefixtures("machine")
+@pytest.mark.parametrize("method", ["all", "lora", "qlora"])
+def test_a_complete_export_has_the_trained_logits_and_the_layout_of_its_base(
+    family: Family, base: Path, method: str
+) -> None:
+    trained = save_trained_home(base, method)
+    for options in ("exact --float32", "out"):
+        invoke(f"export {options} --merge --base {base} --no-eval --home home")
+    assert_logits(family.load(Path("exact")), trained)
+    assert_logits(load_model(Path("exact")).model, trained)
+    assert getattr(transformers, family.architecture).from_pretrained("exact").dtype is torch.float32
+
+    before, exact, after = map(read_tensors, (base, Path("exact"), Path("out")))
+    torch.testing.assert_close(
+        after, {name: exact[name].to(each.dtype) for name, each in before.items()}, rtol=0, atol=0
+    )
+    untouched = {name for name in before if family.is_multimodal and not re.search("language_model|lm_head", name)}
+    untouched |= family.extra_tensors.keys()
+    if method != "all":
+        untouched |= {name for name in before if re.search(r"embed_tokens|embeddings|norm\.|lm_head|\.experts\.", name)}
+    assert all(after[name].equal(before[name]) for name in untouched)
+
+    names = {path.name for path in base.iterdir() if path.suffix != ".py"}
+    assert {path.name for path in Path("out").iterdir()} == names | {"run.toml"}
+    for name in names - {"README.md", "config.json"}:
+        if name.endswith(".safetensors"):
+            assert load_file(f"out/{name}").keys() == load_file(base / name).keys()
+        else:
+            assert Path("out", name).read_bytes() == (base / name).read_bytes(), name
+    config = json.loads((base / "config.json").read_text())
+    assert json.loads(Path("out/config.json").read_text()) == {key: config[key] for key in config.keys() - {"auto_map"}}
+
+
+@pytest.mark.usefixtures("machine")
+def test_an_adapter_has_the_trained_logits_in_peft_and_on_another_machine(family: Family, base: Path) -> None:
+    trained = save_trained_home(base, "lora")
+    invoke(f"export adapter --base {base} --no-eval --home home")
+    named = family.architecture if family.is_multimodal else "AutoModelForCausalLM"
+    assert f"{named}.from_pretrained(" in Path("adapter/README.md").read_text()
+    assert_logits(peft.PeftModel.from_pretrained(family.load(base), "adapter"), trained)
+    if type(transformers.AutoConfig.from_pretrained(base, trust_remote_code=False)) in MODEL_FOR_CAUSAL_LM_MAPPING:
+        auto = AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32, trust_remote_code=False)
+        if type(auto).__name__ == family.architecture:
+            assert_logits(AutoModelForCausalLM.from_pretrained("adapter", dtype=torch.float32), trained)
+        else:  # The adapter must not be ignored by a class that has only the text model.
+            with pytest.raises(ValueError, match="not found"):
+                peft.PeftModel.from_pretrained(auto, "adapter")
+
+    shutil.rmtree("assets")
+    shutil.rmtree("home")
+    with pytest.raises(ConfigError, match="--base"):
+        load_model(Path("adapter"))
+    assert_logits(load_model(Path("adapter"), base=base).model, trained)
+
+
+@pytest.mark.usefixtures("machine")
+def test_an_export_without_its_base_is_a_text_model_with_the_trained_logits(base: Path) -> None:
+    trained = save_trained_home(base, "all")
+    invoke("export out --no-eval --home home")
+    assert "--base" in Path("out/README.md").read_text()
+    model, report = AutoModelForCausalLM.from_pretrained("out", output_loading_info=True)
+    assert not any(report.values())
+    assert not getattr(model.config, "mtp_num_hidden_layers", 0)
+    assert_logits(model, trained)
+    assert_logits(load_model(Path("out")).model, trained)
+    assert Manifest.from_weights(Path("out"), rank=RANK).config["architectures"] == [type(model).__name__]

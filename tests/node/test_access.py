@@ -11,7 +11,7 @@ import pytest
 
 import peer
 from peer.errors import ConfigError
-from peer.lm.export.model_card import model_card
+from peer.lm.export.model_card import Layout, model_card
 from peer.lm.export.model_source import ModelSource
 from peer.lm.manifest import Manifest
 from peer.membership import member_list
@@ -263,7 +263,7 @@ async def test_members_keep_their_credit_after_they_and_the_observer_have_left(t
     rounds = [each["tokens"] for each in swarm.events(ada, "round")]
     assert sum(rounds[:-2]) <= work["Ada"] <= sum(rounds) + rounds[-1] and work["No_Show"] == 0
     assert [row[0] for row in HomePage(swarm.home).figures()["credits"]["rows"]] == ["organizer", "Ada", "No_Show"]
-    card = model_card(ModelSource({}, 1, "a checkpoint", credits=known.credits), tiny_run(), merge=False)
+    card = model_card(ModelSource({}, 1, "a checkpoint", credits=known.credits), tiny_run(), Layout())
     assert "\n| Ada | " in card and "\n| No\\_Show | - | - |\n" in card
     await swarm.stop()
 

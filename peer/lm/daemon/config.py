@@ -55,6 +55,7 @@ class Config(SwarmConfig):
         model: A preset name or the path to a Transformers config.json file. This string is empty if the model is
             determined by `run`, `init` or `link`.
         init: Source of the initial weights, given as a folder or as hf:OWNER/NAME.
+        base: The base model of the adapter in `init`, if it is not where the adapter says.
         lora: LoRA adapter rank for a new run. By default, all weights are trained.
         load_in_4bit: Whether the base model of a new LoRA run is quantized to 4 bits (QLoRA).
         serve_base: Whether the peers of a new LoRA run serve its base model. By default, gated and private models on
@@ -80,6 +81,7 @@ class Config(SwarmConfig):
     run: LocalPath | None = None
     model: str = MODEL
     init: LocalPath | None = None
+    base: LocalPath | None = None
     lora: Annotated[int, Field(ge=1, le=1024)] | None = None
     load_in_4bit: bool = False
     serve_base: bool | None = None
@@ -145,10 +147,12 @@ class RunInputs:
     Attributes:
         fingerprints: Last known fingerprint of each local source that the user has specified, keyed by absolute path.
         request: Hash of the options that were used to create the stored run.
+        init: Absolute path of the last folder that was given to --init, in which an export looks for the base model.
     """
 
     fingerprints: dict[str, str] = field(default_factory=dict)
     request: str = ""
+    init: str = ""
 
     @classmethod
     def load(cls, home: Home) -> RunInputs:
@@ -248,5 +252,5 @@ def _read(path: Path, ignored: Collection[str]) -> dict[str, Any]:
         raise ConfigError(f"'{path}': {error}") from error
     if "data" in values:
         values["data"] = [source.absolute(each, path.parent) for each in config.data]
-    local = [key for key in ("run", "init") if key in values and not hub.is_on_hub(values[key])]
+    local = [key for key in ("run", "init", "base") if key in values and not hub.is_on_hub(values[key])]
     return values | {key: path.parent / getattr(config, key) for key in local}

@@ -23,8 +23,8 @@ from peer.lm.data.sampler import Ints, heldout_batches
 from peer.lm.device import Backend, choose_backend, unused_gpu_warning
 from peer.lm.export.loading import load_weights
 from peer.lm.manifest import DataConfig, Manifest
-from peer.lm.models import causal_lm
-from peer.lm.models.lora import is_adapter, read_adapter
+from peer.lm.models import causal_lm, hub
+from peer.lm.models.adapter_files import is_adapter, read_adapter
 from peer.lm.training.gradient_accumulation import GradientAccumulator
 from peer.lm.training.host_memory import training_need
 from peer.lm.training.multi_gpu import DataParallelGradients, WorkerGroup, WorkerTask
@@ -173,10 +173,11 @@ def _gradient_accumulator(
 ) -> GradientAccumulator:
     batch, length = data.batch, data.sequence_length
     if run.lora:
-        base = run.lora.find_base(run.base_cache, config.init)
+        base = run.lora.find_base(run.base_cache, config.base or config.init)
         model = run.lora.load(base, run.config, backend.dtype, run.seed, backend.device)
-        if run.init_hash and config.init and is_adapter(config.init):  # Other peers download these weights.
-            load_weights(model, read_adapter(config.init))
+        # Other peers download these weights.
+        if run.init_hash and config.init and is_adapter(hub.local_folder(config.init, with_weights=False)):
+            load_weights(model, read_adapter(config.init, model, run.config))
     else:
         model = _initial_model(config, run, home)
     if workers is None:

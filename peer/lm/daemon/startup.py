@@ -65,8 +65,9 @@ def open_run(
             expected = RunInputs() if "data" in config.forget and config.data else saved
             fingerprints = saved.fingerprints | _check_unchanged(paths, run, expected, home)
             request = saved.request if config.run == home.manifest else _hash_request(config)
+            init = os.path.abspath(config.init) if config.init and not hub.is_on_hub(config.init) else saved.init
             # Save the settings first, so that the options and data of a stored run are always recorded.
-            RunInputs(fingerprints, request).save(home)
+            RunInputs(fingerprints, request, init).save(home)
             previous_options = write_options(home, options)
             if config.link and (dropped := _dropped_addresses(previous_options, config)):
                 logger.info("the link's addresses replace these in config.toml: %s", " ".join(dropped))
@@ -118,7 +119,7 @@ def requested_run(config: Config) -> Manifest:
     if config.run == home.manifest and config.init is not None and not _stored_run(home).is_pretrained:
         raise ConfigError(f"--init starts a new run, but '{home.path}' contains a run; use a new folder with --home")
     if config.run is None and config.init is not None:  # Creating the run downloads and reads the weights.
-        planned = Manifest.without_weights(config.init, config.model, config.lora, config.load_in_4bit)
+        planned = Manifest.without_weights(config.init, config.model, config.lora, config.load_in_4bit, config.base)
         inner = replace(planned.inner, optimizer=config.inner or planned.inner.optimizer)
         # The checksum of the weights is not known yet. Any value marks the run as pretrained.
         planned = replace(planned, inner=inner, init_hash="unknown")
@@ -126,7 +127,14 @@ def requested_run(config: Config) -> Manifest:
             report_model(planned)
         _check_machine(config, planned)
     return Manifest.choose(
-        config.run, config.model, config.inner, config.init, config.lora, config.serve_base, config.load_in_4bit
+        config.run,
+        config.model,
+        config.inner,
+        config.init,
+        config.lora,
+        config.serve_base,
+        config.load_in_4bit,
+        config.base,
     )
 
 

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from peer.errors import ConfigError
 from peer.lm.export.model_source import ModelSource
 from peer.lm.manifest import Manifest
-from peer.lm.models import causal_lm, configs, hub, lora
+from peer.lm.models import adapter_files, causal_lm, configs, hub
 from peer.lm.models.tokenizer import Tokenizer
 from peer.monitoring.status import fold
 from peer.replica.checkpoints import checkpoint, checkpoint_list
@@ -45,37 +45,61 @@ class LoadedModel:
     cache: Path | None = None
 
 
-def load_model(path: Path, checkpoint_name: str | None = None) -> LoadedModel:
-    """Load a model from a peer's home directory, from a model folder, or from the Hub (hf:OWNER/NAME).
+def load_model(path: Path, checkpoint_name: str | None = None, base: Path | None = None) -> LoadedModel:
+    """Load a model or an adapter from a peer's home directory, from a folder, or from the Hub (hf:OWNER/NAME).
+
+    Args:
+        path: The model's location.
+        checkpoint_name: The checkpoint to load from a home directory.
+        base: The base model of an adapter or of a LoRA run, if it is not where they say.
 
     Raises:
-        ConfigError: If the model is missing or invalid.
+        PeerError: If the model is missing or invalid.
     """
     path = Home(hub.local_folder(path)).or_demo().path
+    is_adapter = adapter_files.is_adapter(path)
     # Use os.path.exists, because Path.exists raises an error if the folder is not accessible.
-    is_adapter = os.path.exists(path / lora.WEIGHTS_FILE)
     has_config = os.path.exists(path / CONFIG_FILE)
     if (has_config or is_adapter) and checkpoint_name is not None:
         raise ConfigError(f"'{path}' is a model, not a home with checkpoints; omit --checkpoint")
-    if not os.path.exists(path / RUN_FILE):
-        if not has_config:
-            raise ConfigError(
-                f"'{path}' is neither a peer's home nor a model's folder: it has no {RUN_FILE} and no {CONFIG_FILE}; "
-                "check the path, or start a peer with: peer join"
-            )
+    run = Manifest.load(path / RUN_FILE) if os.path.exists(path / RUN_FILE) else None
+    if is_adapter:
+        return _load_adapter(path, run, base)
+    if run is None and not has_config:
+        raise ConfigError(
+            f"'{path}' is neither a peer's home nor a model's folder: it has no {RUN_FILE} and no {CONFIG_FILE}; "
+            "check the path, or start a peer with: peer join"
+        )
+    if base and (has_config or not (run and run.lora)):
+        raise ConfigError(f"'{path}' holds a complete model, so it needs no base model; omit --base")
+    if run is None:
         run = Manifest.from_folder(path).with_bundled_text()
         return LoadedModel(causal_lm.read_weights(path, run.config), run, run.load_tokenizer())
-    run = Manifest.load(path / RUN_FILE)
-    if is_adapter:
-        model = load_weights(run.initial_model(), lora.read_adapter(path))
-    elif has_config:
+    if has_config:
         dtype = run.lora.inference_dtype if run.lora else torch.float32
         model = causal_lm.read_weights(path, configs.resolve_config(str(path / CONFIG_FILE)), dtype)
+        return LoadedModel(model, run, run.load_tokenizer(), run.run_id)
+    found = checkpoint_weights(Home(path), run, checkpoint_name)
+    model = load_weights(run.initial_model(base), found.weights)
+    return LoadedModel(model, run, run.load_tokenizer(), run.run_id, found.round, Home(path).cache)
+
+
+def _load_adapter(folder: Path, exported: Manifest | None, base: Path | None) -> LoadedModel:
+    """Load an adapter onto its base model. `exported` is None if the adapter was not written by `peer export`."""
+    run = exported or Manifest.without_weights(folder, base=base).with_bundled_text()
+    if (lora := run.lora) is None:
+        raise ConfigError(f"'{folder / RUN_FILE}' does not belong to the adapter next to it; remove that file")
+    # Nothing is added to the cache, because an adapter could otherwise choose which files this machine serves.
+    if exported is None:
+        lora = lora.with_files_of(origin := adapter_files.base_model_of(folder, base))
+        base = hub.local_folder(origin)
+    elif base is None and lora.is_in(run.base_cache):
+        base = run.base_cache
     else:
-        found = checkpoint_weights(Home(path), run, checkpoint_name)
-        model = load_weights(run.initial_model(), found.weights)
-        return LoadedModel(model, run, run.load_tokenizer(), run.run_id, found.round, Home(path).cache)
-    return LoadedModel(model, run, run.load_tokenizer(), run.run_id)
+        base = lora.verified_folder(adapter_files.base_model_of(folder, base))
+    model = lora.load(base, run.config, lora.inference_dtype)
+    load_weights(model, adapter_files.read_adapter(folder, model, run.config))
+    return LoadedModel(model, run, run.load_tokenizer(), exported.run_id if exported else None)
 
 
 def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> ModelSource:

@@ -4,40 +4,103 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from peer import __version__
 from peer.lm.data import source
 from peer.lm.export.model_source import ModelSource, PeerReport
 from peer.lm.manifest import Manifest
-from peer.lm.models import hub
+from peer.lm.models import causal_lm, configs, quantization
+from peer.lm.models.full_model import FullModel, multimodal_class
 from peer.membership.credits import Credit, credit_rows
 from peer.system.home import RUN_FILE
 from peer.system.units import counted
 
 CARD_FILE = "README.md"
 
-_4BIT_USAGE = """
-The adapter was trained and evaluated on a 4-bit base model (QLoRA). To reproduce its outputs, load it as follows:
-
-```python
-from transformers import AutoModelForCausalLM, BitsAndBytesConfig
-
-config = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True)
-model = AutoModelForCausalLM.from_pretrained(FOLDER, quantization_config=config)
-```
-"""
+MIN_KEPT_SHARE = 0.9
+"""Share of the update below which rounding to the base model's dtype causes a warning."""
 
 
-def model_card(found: ModelSource, run: Manifest, merge: bool) -> str:
+@dataclass(frozen=True)
+class Layout:
+    """What an export contains.
+
+    Attributes:
+        is_adapter: Whether it contains only an adapter.
+        kept_share: If the weights have the base model's layout, the share of the update that rounding to its dtypes has
+            kept. Otherwise None.
+    """
+
+    is_adapter: bool = False
+    kept_share: float | None = None
+
+    @property
+    def has_base(self) -> bool:
+        """Whether the export is loaded with the class of the base model."""
+        return self.is_adapter or self.kept_share is not None
+
+    def warnings(self, run: Manifest) -> list[str]:
+        """Return the ways in which the export falls short of the trained model or of its base model."""
+        if self.kept_share is not None and self.kept_share < MIN_KEPT_SHARE:
+            return [
+                f"rounding to the base model's dtype has kept only {self.kept_share:.0%} of the update, so this model "
+                "is closer to the base model than the one that was trained; export it again with --float32"
+            ]
+        if self.has_base or not (run.init and run.init_hash):
+            return []
+        parts = "text model, without the other towers," if configs.is_multimodal(run.config) else "layers"
+        return [
+            f"the base model was not available, so this export contains only the trained {parts} in float32; for the "
+            "base model's layout and untouched tensors, export it again with --base FOLDER"
+        ]
+
+
+def loading_code(run: Manifest, layout: Layout, folder: str, base_folder: str) -> list[str]:
+    """Return the lines of Python that load an export.
+
+    Args:
+        run: The run's manifest.
+        layout: What the export contains.
+        folder: An expression for the export's folder.
+        base_folder: An expression for the folder of an adapter's base model, which is used unless that is on the Hub.
+    """
+    kind = multimodal_class(run.config) if layout.has_base else None
+    name = kind.__name__ if kind else "AutoModelForCausalLM"
+    tokenizer = f"tokenizer = AutoTokenizer.from_pretrained({folder})"
+    imports = f"from transformers import {name}, AutoTokenizer"
+    if not (run.lora and layout.is_adapter):
+        return [imports, f"model = {name}.from_pretrained({folder})", tokenizer]
+    arguments = f"{run.lora.repository!r}, revision={run.lora.commit!r}" if run.lora.base else base_folder
+    lines = ["from peft import PeftModel", imports]
+    if run.is_4bit:
+        text_model = causal_lm.build_on_meta(run.config)
+        skipped = map(FullModel.of(run.config).full_name, quantization.skipped_layers(text_model))
+        lines[-1] += ", BitsAndBytesConfig"
+        lines.append(
+            "nf4 = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type='nf4', bnb_4bit_use_double_quant=True, "
+            f"llm_int8_skip_modules={list(skipped)})"
+        )
+        arguments += ", quantization_config=nf4"
+    lines.append(f"base = {name}.from_pretrained({arguments})")
+    return [*lines, f"model = PeftModel.from_pretrained(base, {folder})", tokenizer]
+
+
+def model_card(found: ModelSource, run: Manifest, layout: Layout) -> str:
     """Return the model card in Markdown."""
     method = f"LoRA of rank {run.lora.rank} on {run.lora.base or 'a local model'}" if run.lora else "all weights"
     if run.is_4bit:
         method += ", which was quantized to 4 bits"
-    base = run.lora.base.removeprefix(hub.HUB).partition("@")[0] if run.lora else ""
-    warnings = "".join(f"> **Warning:** {warning}.\n\n" for warning in found.warnings)
+    origin = run.lora or run.init
+    base = origin.repository if origin else ""
+    warnings = "".join(f"> **Warning:** {warning}.\n\n" for warning in (*found.warnings, *layout.warnings(run)))
+    rounding = ""
+    if layout.kept_share not in (None, 1.0):
+        rounding = f", before rounding to the base model's dtype, which kept {layout.kept_share:.1%} of the update"
+    code = "\n".join(loading_code(run, layout, "FOLDER", "BASE_FOLDER"))
     return f"""---
-library_name: {"peft" if run.lora and not merge else "transformers"}
+library_name: {"peft" if layout.is_adapter else "transformers"}
 base_model: {json.dumps([base] if base else [])}
 pipeline_tag: text-generation
 tags: [peerloom, {run.config["model_type"]}]
@@ -51,9 +114,12 @@ tags: [peerloom, {run.config["model_type"]}]
 - **Trained parameters:** {method}
 - **Data:** {describe_data(run.data.corpus)}; peers may have used their own data instead
 - **Weights:** {found}
-- **Validation loss** (nats per token): {found.validation_loss}
+- **Validation loss** (nats per token): {found.validation_loss}{rounding}
 - **Verification:** {_describe_verification(found)}
-{_peer_table(found.peers)}{_4BIT_USAGE if run.is_4bit and not merge else ""}\
+{_peer_table(found.peers)}
+```python
+{code}
+```
 {_credit_table(found.credits, run.unit)}"""
 
 

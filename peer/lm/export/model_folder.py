@@ -4,45 +4,72 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 
 from peer.errors import ConfigError
+from peer.lm.export import base_layout
 from peer.lm.export.loading import CONFIG_FILE, load_weights
-from peer.lm.export.model_card import CARD_FILE, model_card
+from peer.lm.export.model_card import CARD_FILE, Layout, model_card
 from peer.lm.export.model_source import ModelSource
 from peer.lm.manifest import Manifest
-from peer.lm.models import causal_lm, lora
+from peer.lm.models import adapter_files, causal_lm, configs
 from peer.lm.models.configs import quiet_transformers
 from peer.lm.models.tokenizer import DERIVED_KEY, GENERATION, Tokenizer
 from peer.system import files
 from peer.system.home import RUN_FILE
 
+_PREDICTION_LAYERS = re.compile(r"(?=.*(mtp|nextn))(.*_)?num_.*layers")
+"""Config keys that declare layers for multi-token prediction, which transformers does not build."""
 
-def write_model(found: ModelSource, run: Manifest, out: Path, merge: bool = False) -> None:
-    """Write the model to `out`. For a LoRA run, only the adapter is written unless `merge` is set.
+
+def write_model(
+    found: ModelSource, run: Manifest, out: Path, merge: bool = False, base: Path | None = None, float32: bool = False
+) -> Layout:
+    """Write a run's model to `out`, and return what was written.
+
+    Args:
+        found: The trained weights.
+        run: The run's manifest.
+        out: A new or empty folder.
+        merge: For a LoRA run, whether the complete model is written instead of the adapter.
+        base: The verified base model of a full fine-tuning run, whose layout the result then has.
+        float32: Whether trained weights are stored in float32 instead of the base model's dtype.
 
     Raises:
         ConfigError: If the weights are invalid, or if `out` is already in use or is not writable.
     """
     manifest = replace(run, secret="").to_portable_toml()  # A published model must not admit its readers to the run.
-    texts = {CARD_FILE: model_card(found, run, merge), RUN_FILE: manifest}
     words = run.load_tokenizer()
-    if run.lora is None:
-        write_hf_folder(found.weights, run.config, words, out, texts)
-    elif merge:
-        model = run.lora.load_unquantized(run.lora.find_base(run.base_cache), run.config)
-        _save_model(lora.merge(load_weights(model, found.weights)), run.config, words, out, texts)
-    else:
-        model = load_weights(run.build_on_meta(), found.weights)
-        with _new_folder(out, words, texts) as folder:
-            run.lora.save_adapter(model, found.weights, folder, run.base_cache)
+    model = load_weights(run.build_on_meta(), found.weights)  # This only validates the weights.
+    with _new_folder(out, words, {RUN_FILE: manifest}) as folder:
+        if run.lora and not merge:
+            adapter_files.write_adapter(folder, found.weights, model, run.config, run.lora, run.base_cache)
+            layout = Layout(is_adapter=True)
+        elif base := run.lora.find_base(run.base_cache) if run.lora else base:
+            kept_share = base_layout.write_weights(base, run.config, _updates(run, found.weights), folder, float32)
+            base_layout.write_config(base, run.config, folder, float32)
+            _add_generation_config(model, words, folder)
+            layout = Layout(kept_share=kept_share)
+        else:
+            _save_model(found.weights, run.config, words, folder)
+            layout = Layout()
+        (folder / CARD_FILE).write_text(model_card(found, run, layout), encoding="utf-8")
+    return layout
+
+
+def _updates(run: Manifest, weights: Mapping[str, Tensor]) -> Mapping[str, base_layout.Update]:
+    if run.lora:
+        return run.lora.merging_updates(run.config, weights)
+    return {name: partial(lambda trained, _: trained.detach(), each) for name, each in weights.items()}
 
 
 def write_hf_folder(
@@ -59,22 +86,33 @@ def write_hf_folder(
     Raises:
         ConfigError: If the weights are invalid, or if `out` is already in use or is not writable.
     """
-    _save_model(load_weights(causal_lm.build_model(config, seed=0), weights), config, tokenizer, out, texts or {})
+    with _new_folder(out, tokenizer, texts or {}) as folder:
+        _save_model(weights, config, tokenizer, folder)
 
 
-def _save_model(model: Any, config: dict[str, Any], tokenizer: Tokenizer, out: Path, texts: Mapping[str, str]) -> None:
+def _save_model(weights: Mapping[str, Tensor], config: dict[str, Any], tokenizer: Tokenizer, folder: Path) -> None:
+    """Save the trained model in float32, without any other part of its base model."""
+    model: Any = load_weights(causal_lm.build_model(config, seed=0), weights)
+    if configs.is_multimodal(config):
+        config = config["text_config"] | {"model_type": model.config.model_type}
     for key, value in config.items():
         if "drop" in key:  # Restore the original dropout rates, which were disabled for training.
             setattr(model.config, key, value)
+        elif _PREDICTION_LAYERS.fullmatch(key):
+            setattr(model.config, key, 0)
     if tokenizer.is_shipped:  # A model with a custom tokenizer already has the correct special token ids.
         model.config.bos_token_id = model.config.eos_token_id = tokenizer.end_of_text
     model.generation_config = _derive_generation_config(model, tokenizer)
-    with _new_folder(out, tokenizer, texts) as folder:
-        generation = (folder / GENERATION).read_bytes() if (folder / GENERATION).exists() else None
-        model.save_pretrained(folder)
-        if generation:  # The base model's file takes precedence.
-            (folder / GENERATION).write_bytes(generation)
-        _restore_config_keys(folder / CONFIG_FILE, config)
+    generation = (folder / GENERATION).read_bytes() if (folder / GENERATION).exists() else None
+    model.save_pretrained(folder)
+    if generation:  # The base model's file takes precedence.
+        (folder / GENERATION).write_bytes(generation)
+    _restore_config_keys(folder / CONFIG_FILE, config)
+
+
+def _add_generation_config(model: Any, tokenizer: Tokenizer, folder: Path) -> None:
+    if not (folder / GENERATION).exists():
+        _derive_generation_config(model, tokenizer).save_pretrained(folder)
 
 
 def _derive_generation_config(model: Any, tokenizer: Tokenizer) -> Any:
@@ -134,7 +172,9 @@ def _new_folder(out: Path, tokenizer: Tokenizer, texts: Mapping[str, str]) -> It
             # Move the files individually, because `out` cannot be replaced if it is the working directory or a mount
             # point.
             if out.exists():
-                for path in sorted(folder.iterdir(), key=lambda path: path.name in (CONFIG_FILE, lora.WEIGHTS_FILE)):
+                for path in sorted(
+                    folder.iterdir(), key=lambda path: path.name in (CONFIG_FILE, adapter_files.WEIGHTS_FILE)
+                ):
                     os.replace(path, out / path.name)
             else:
                 os.replace(folder, out)

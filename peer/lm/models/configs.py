@@ -170,7 +170,7 @@ def resolve_config(model: str, base: Path | None = None) -> dict[str, Any]:
                 "transformers config.json or its folder. For a model on the Hugging Face Hub, use --init hf:OWNER/NAME"
             )
         where, config = str(path), _read(path)
-    resolved = {key: value for key, value in _without_code(config).items() if key not in _NOT_ARCHITECTURE}
+    resolved = {key: value for key, value in without_code(config).items() if key not in _NOT_ARCHITECTURE}
     _check(resolved, where, has_custom_code="auto_map" in config)
     return resolved
 
@@ -299,10 +299,11 @@ def _is_text(model: str) -> bool:
     return model.lstrip().startswith("{")
 
 
-def _without_code(value: Any) -> Any:
+def without_code(value: Any) -> Any:
+    """Return a config without the keys that would make transformers load code or unchecked files."""
     if not isinstance(value, dict):
         return value
-    return {key: _without_code(inner) for key, inner in value.items() if not key.endswith(_CODE)}
+    return {key: without_code(inner) for key, inner in value.items() if not key.endswith(_CODE)}
 
 
 def _encode_float(name: str) -> Any:

@@ -71,13 +71,13 @@ def frozen_bytes(model: Any, dtype: torch.dtype, in_4bit: bool) -> int:
             layer needs temporarily. Embeddings and the stacked weights of a mixture of experts are never quantized.
     """
     frozen = sum(each.numel() for each in model.parameters() if not each.requires_grad)
-    counts = [each.weight.numel() for each in _linear_layers(model) if in_4bit and not each.weight.requires_grad]
+    quantized = linear_layers(model).values() if in_4bit else ()
+    counts = [each.weight.numel() for each in quantized if not each.weight.requires_grad]
     return int(BYTES_PER_WEIGHT * sum(counts) + dtype.itemsize * (frozen - sum(counts) + max(counts, default=0)))
 
 
-@torch.no_grad()
-def round_weights(model: nn.Module) -> None:
-    """Round the weights of an unquantized model, in place, to the values that they have after quantization.
+def round_weight(layer: nn.Module, weight: torch.Tensor) -> torch.Tensor:
+    """Return the values that a weight of one of the `linear_layers` has after quantization.
 
     Raises:
         ConfigError: If bitsandbytes is not installed.
@@ -85,10 +85,11 @@ def round_weights(model: nn.Module) -> None:
     require_bitsandbytes()
     from bitsandbytes import functional
 
-    for layer in _linear_layers(model):
-        matrix = layer.weight if isinstance(layer, nn.Linear) else layer.weight.T  # GPT-2 stores the transpose.
-        packed, state = functional.quantize_4bit(matrix.contiguous(), compress_statistics=True, quant_type="nf4")
-        matrix.copy_(functional.dequantize_4bit(packed, state))
+    is_transposed = not isinstance(layer, nn.Linear)  # GPT-2 stores the transpose.
+    matrix = weight.T if is_transposed else weight
+    packed, state = functional.quantize_4bit(matrix.contiguous(), compress_statistics=True, quant_type="nf4")
+    rounded: torch.Tensor = functional.dequantize_4bit(packed, state)
+    return rounded.T if is_transposed else rounded
 
 
 def skipped_layers(model: Any) -> list[str]:
@@ -101,17 +102,17 @@ def skipped_layers(model: Any) -> list[str]:
 
 def count_quantized(model: nn.Module) -> int:
     """Count the frozen parameters of an unquantized model that loading it in 4 bits would quantize."""
-    return sum(each.weight.numel() for each in _linear_layers(model) if not each.weight.requires_grad)
+    return sum(each.weight.numel() for each in linear_layers(model).values() if not each.weight.requires_grad)
 
 
-def _linear_layers(model: nn.Module) -> list[Any]:
-    """Return the layers that transformers quantizes."""
+def linear_layers(model: nn.Module) -> dict[str, Any]:
+    """Return the layers that transformers quantizes, by name."""
     from transformers.pytorch_utils import Conv1D
     from transformers.quantizers.quantizers_utils import should_convert_module
 
     skipped = skipped_layers(model)
     linear = {name: each for name, each in model.named_modules() if type(each) in (nn.Linear, Conv1D)}
-    return [each for name, each in linear.items() if should_convert_module(name, skipped)]
+    return {name: each for name, each in linear.items() if should_convert_module(name, skipped)}
 
 
 # On some CPUs, importing bitsandbytes warns that the optional package for the kernel disabled above is missing.

@@ -39,9 +39,15 @@ VOCABULARY_FILES = (
 )
 """Vocabularies in other formats than `FILE`. They are never parsed here, but tools such as llama.cpp need them."""
 
+_PASSED_ON = (
+    *("preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json"),
+    *("LICENSE", "LICENSE.md", "LICENSE.txt", "NOTICE", "NOTICE.md", "USE_POLICY.md"),
+)
+"""Other files of a pretrained model. They travel with its tokenizer, so that every peer can include them in exports."""
+
 COMPANIONS = (
     *(SETTINGS, "special_tokens_map.json", "added_tokens.json", "chat_template.jinja", "chat_template.json"),
-    *(GENERATION, *VOCABULARY_FILES),
+    *(GENERATION, *VOCABULARY_FILES, *_PASSED_ON),
 )
 """Auxiliary tokenizer files that a run stores, unmodified, alongside `FILE`."""
 

@@ -184,14 +184,17 @@ def count_trained_parameters(run: Manifest) -> int:
     return _ModelSize.of(run).trained
 
 
-def export_need(run: Manifest, from_swarm: bool, has_gpu: bool, merge: bool = False) -> MemoryNeed:
+def export_need(
+    run: Manifest, from_swarm: bool, has_gpu: bool, merge: bool = False, evaluates: bool = True
+) -> MemoryNeed:
     """Estimate the memory of `peer export`. No weights are allocated.
 
     Args:
         run: The run's manifest.
         from_swarm: Whether the models of several peers are downloaded and averaged. Their number does not matter.
         has_gpu: Whether the loss may be measured on a GPU.
-        merge: Whether adapters are merged into their base model, which is then not quantized.
+        merge: Whether adapters are merged into their base model, which is done one shard at a time.
+        evaluates: Whether the loss is measured, for which a LoRA run loads its base model.
 
     Raises:
         ConfigError: If the model cannot be built.
@@ -199,13 +202,17 @@ def export_need(run: Manifest, from_swarm: bool, has_gpu: bool, merge: bool = Fa
     model = _ModelSize.of(run)
     logit_bytes = 3 * 4 * run.shape.vocabulary * max(MICRO_TOKENS["cpu"], run.data.sequence_length)
     dtype = run.lora.inference_dtype if run.lora else torch.float32
+    weights_bytes = model.weights_bytes(dtype, run.is_4bit)
+    if run.lora and merge:
+        shard_bytes = max(size_bytes for _, size_bytes, _ in run.lora.files)
+        weights_bytes = max(weights_bytes if evaluates else 0, shard_bytes + 4 * model.trained)
     parts = {
         "program": PROCESS_BYTES + has_gpu * GPU_RUNTIME_BYTES,
-        "weights": model.weights_bytes(dtype, run.is_4bit and not merge),
+        "weights": weights_bytes,
         # Checking and averaging take up to three temporary copies of one parameter.
         "workspace": max(logit_bytes, 3 * 4 * model.largest),
     }
     if from_swarm:
         parts |= {"average": 4 * model.trained, "state transfers": model.transfer_bytes}
-    advice = "export only the adapter with --no-eval" if run.lora else "export on another machine with the join link"
+    advice = "export with --no-eval" if run.lora else "export on another machine with the join link"
     return MemoryNeed(f"exporting {run.model}", parts, advice)

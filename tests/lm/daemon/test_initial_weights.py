@@ -154,7 +154,7 @@ def test_run_includes_the_hash_and_the_tokenizer_of_the_folder(tmp_path: Path) -
     assert Manifest.parse(run.to_toml()).run_id == run.run_id
     other = Manifest.choose(None, "", None, write_folder(tmp_path / "other", "llama", seed=8))
     assert other.run_id != run.run_id
-    assert replace(other, init_hash=run.init_hash).run_id == run.run_id
+    assert replace(other, init_hash=run.init_hash, init=run.init).run_id == run.run_id
     assert Manifest.choose(None, "", "muon", folder).inner.optimizer == "muon"
     assert run.inner.lr == pytest.approx(Manifest.preset("gpt-nano").inner.lr / 10)
     named = Manifest.choose(None, str(folder / "config.json"), None, folder)

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from peer.errors import ConfigError, Unreachable
 from peer.lm.export.loading import load_weights
-from peer.lm.export.model_card import model_card
+from peer.lm.export.model_card import Layout, model_card
 from peer.lm.export.model_source import ModelSource
 from peer.lm.export.swarm_weights import WeightsFetcher, export_layout
 from peer.lm.export.verification import Verifier
@@ -136,7 +136,7 @@ async def test_the_exported_model_is_measured_and_described() -> None:
     await serve(hub, ann=honest(0), ben=honest(1), cat=honest(2))
     found = await fetch(hub)
     assert found.measurement and found.measurement.loss == pytest.approx(loss_of(found.weights), rel=1e-5)
-    card = model_card(found, RUN, merge=False)
+    card = model_card(found, RUN, Layout())
     assert all(fact in card for fact in (f"{found.measurement.loss:.4f} on a sentence", "3 of 3", "`ben`"))
     assert "Warning" not in card
 
@@ -198,7 +198,7 @@ async def test_an_untrained_or_unverifiable_model_has_a_warning(
     found = await fetch(hub, measure=measure)
     assert any(torch.equal(flat(found.weights), flat(each)) for each in models())
     assert len(found.warnings) == bool(warning) and all(warning in each for each in found.warnings)
-    assert all(each in model_card(found, RUN, merge=False) for each in found.warnings)
+    assert all(each in model_card(found, RUN, Layout()) for each in found.warnings)
 
 
 async def test_garbage_is_refused_even_if_all_peers_agree() -> None:

@@ -92,7 +92,9 @@ async def test_an_export_tokenizes_and_predicts_like_its_base(
         assert Manifest.load(out / "run.toml").run_id == run.run_id
         if form != "adapter":
             original, exported = (json.loads((each / "config.json").read_text()) for each in (base, out))
-            assert original.items() <= exported.items() and {"architectures", "torch_dtype"} <= exported.keys()
+            assert original.items() <= exported.items()
+            # Without the base model's folder, the config is written by transformers.
+            assert {"architectures", "torch_dtype"} <= exported.keys() if form == "full" else exported == original
             assert run.load_tokenizer().end_of_text in torch.tensor(GenerationConfig.from_pretrained(out).eos_token_id)
             tokens = torch.tensor([ids])
             torch.testing.assert_close(AutoModelForCausalLM.from_pretrained(out)(tokens).logits, model(tokens).logits)

@@ -14,10 +14,8 @@ from unittest.mock import Mock
 import peft
 import pytest
 import torch
-from click.testing import CliRunner
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
-from peer.cli.main import group
 from peer.errors import ConfigError, Unreachable
 from peer.events import TaskInfo
 from peer.lm.daemon.config import Config
@@ -45,6 +43,7 @@ from peer.system.event_log import KEPT_FILES, LIMIT_BYTES
 from peer.system.home import Home
 from tests.lm.join_command import start
 from tests.lm.local_training import LocalPeer, assert_equal, sequences, tiny
+from tests.lm.trained_home import invoke
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
 from tests.support.process_swarm import Processes, run_peer
 
@@ -77,12 +76,6 @@ def load_base(in_4bit: bool, folder: Path = BASE) -> Any:
     """Load a model as QLoRA's authors recommend, with transformers alone."""
     nf4 = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True)
     return AutoModelForCausalLM.from_pretrained(folder, **({"quantization_config": nf4} if in_4bit else {})).train()
-
-
-def invoke(line: str) -> str:
-    result = CliRunner().invoke(group, shlex.split(line), catch_exceptions=False)
-    assert result.exit_code == 0, result.output
-    return result.stdout
 
 
 @pytest.mark.parametrize("in_4bit", [False, True], ids=["lora", "qlora"])
