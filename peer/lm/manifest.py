@@ -30,7 +30,7 @@ from peer.lm.definition import MAX_WARMUP_SHARE, min_warmup_tokens
 from peer.lm.models import causal_lm, configs, hub, tokenizer
 from peer.lm.models.adapter_files import base_model_of, is_adapter, read_adapter, read_rank
 from peer.lm.models.base_files import BaseFiles, cache_folder
-from peer.lm.models.chat import ChatFormat, extract_format
+from peer.lm.models.chat import ChatConfig
 from peer.lm.models.lora import LoraConfig
 from peer.lm.models.redistribution import choose_serving, report_redistribution
 from peer.lm.models.tokenizer import Tokenizer
@@ -115,7 +115,7 @@ class Manifest(Run):
         seed: Random seed for the data order. It also determines the initial weights unless `init_hash` is set.
         epochs: Number of passes over the corpus, from which `tokens` is computed for a new run.
         data: The corpus and the batch size.
-        chat: The format of conversations, or None if the model has no supported chat template.
+        chat: Which tokens of a conversation are trained on, or None for the default.
         lora: If set, the base model is frozen and only LoRA adapters are trained.
         init: The base model of a run that fine-tunes all weights. Only exports need it.
         inner: The inner optimizer.
@@ -128,7 +128,7 @@ class Manifest(Run):
     seed: Annotated[int, Field(ge=0, lt=2**32)]
     epochs: Annotated[float, Field(gt=0, le=10**6)] | None = None
     data: DataConfig
-    chat: ChatFormat | None = None
+    chat: ChatConfig | None = None
     lora: LoraConfig | None = None
     init: BaseFiles | None = None
     inner: InnerConfig
@@ -200,7 +200,7 @@ class Manifest(Run):
         """
         run = cls.preset(model or str(folder))
         if (folder / tokenizer.FILE).is_file():
-            return replace(run, tokenizer=str(folder / tokenizer.FILE))._with_chat_format()
+            return replace(run, tokenizer=str(folder / tokenizer.FILE)).check()
         is_legacy = any((folder / name).is_file() for name in tokenizer.VOCABULARY_FILES)
         if is_legacy or run.load_tokenizer().vocabulary_size != run.shape.vocabulary:
             raise ConfigError(
@@ -301,7 +301,7 @@ class Manifest(Run):
             raise ConfigError(f"the base model '{origin}' is itself an adapter; pass a complete model with --base")
         run = cls.without_weights(origin, rank=rank, load_in_4bit=load_in_4bit)
         if (folder / tokenizer.FILE).is_file():  # It may have another chat template than the base model.
-            return replace(run, tokenizer=os.path.abspath(folder / tokenizer.FILE), chat=None)._with_chat_format()
+            return replace(run, tokenizer=os.path.abspath(folder / tokenizer.FILE), chat=None).check()
         return run
 
     @classmethod
@@ -329,7 +329,7 @@ class Manifest(Run):
             if rank and init is None:
                 raise ConfigError("--lora needs a base model; add --init FOLDER or --init hf:OWNER/NAME")
             preset = (
-                cls.preset(model)._with_chat_format()
+                cls.preset(model)
                 if init is None
                 else cls.from_weights(init, model, rank, serve_base, load_in_4bit, base)
             )
@@ -412,17 +412,6 @@ class Manifest(Run):
         outer = replace(self.outer, orthogonalize=False, weight_decay_tokens=0)
         return replace(self, inner=InnerConfig(lr=self.inner.lr * FINE_TUNING_LR), outer=outer)
 
-    def _with_chat_format(self) -> Manifest:
-        """Return a copy with the chat format extracted from the tokenizer's template, if there is a template.
-
-        Because this method executes the template, it must only be called when creating a new run from files that the
-        user specified.
-        """
-        if self.tokenizer in tokenizer.SHIPPED or not self.load_tokenizer().has_chat_template:
-            return self.check()
-        found = extract_format(Path(self.tokenizer), lambda chat: replace(self, chat=chat).load_tokenizer().encode)
-        return replace(self, chat=found).check()
-
     def _with_lora_defaults(self) -> Manifest:
         data = replace(self.data, batch=LORA_BATCH, sequence_length=self.shape.limit_length(LORA_LENGTH))
         width = self.shape.width
@@ -468,7 +457,9 @@ class Manifest(Run):
 
     def load_tokenizer(self) -> Tokenizer:
         """Return the run's tokenizer, omitting any special tokens that have no embedding in the model."""
-        return tokenizer.load_tokenizer(self.tokenizer, self.shape.vocabulary or None, self.chat)
+        return tokenizer.load_tokenizer(
+            self.tokenizer, self.shape.vocabulary or None, self.chat, self.config["model_type"]
+        )
 
     @property
     def shape(self) -> configs.ModelShape:

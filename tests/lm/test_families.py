@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -21,20 +22,38 @@ from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoModelForCausalLM, Auto
 from trl import SFTConfig, SFTTrainer
 
 from peer.errors import ConfigError
+from peer.lm.data.layouts import BadRow, RecordReader
+from peer.lm.data.loader import SourceLoader
 from peer.lm.device import Backend
 from peer.lm.export.loading import load_model
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, quantization
+from peer.lm.models.chat_worker import FixedDate
 from peer.lm.models.configs import ModelShape
+from peer.lm.models.generation import generate_text
 from peer.lm.models.lora import LoraConfig
-from peer.lm.models.packing import IGNORE_INDEX, START, UNLABELED, Ids, pack
+from peer.lm.models.packing import IGNORE_INDEX, START, UNLABELED, Ids, pack, token_ids
+from peer.lm.models.tokenizer import Tokenizer, load_tokenizer
 from peer.lm.training.gradient_accumulation import GradientAccumulator
 from peer.lm.training.host_memory import training_need
 from peer.lm.training.model_summary import describe_model
+from tests.lm.chat_templates import ROWS, published, turns
 from tests.lm.families import FAMILIES, VOCABULARY, WIDTH, Family, read_tensors
 from tests.lm.trained_home import invoke, save_home
 
 pytestmark = pytest.mark.slow
+
+Example = tuple[list[int], list[int]]
+
+TOOL_ROWS = {"tool call", "unanswered call", "parallel calls"}
+REFUSED_ROWS = {"gemma3": TOOL_ROWS, "phi4_mini": TOOL_ROWS, "llama3_2": {"parallel calls"}}
+"""By template, the rows that it cannot render."""
+
+REWRITTEN_ROWS = {
+    "qwen3": {"three turns", "earlier reasoning", "completion", "tool call", "parallel calls"},
+    "qwen3_5_think": {"three turns", "earlier reasoning", "completion", "parallel calls"},
+}
+"""By template, the rows in whose earlier turns TRL's variant keeps a <think> block that the template omits."""
 
 
 @pytest.fixture(scope="module", params=FAMILIES)
@@ -86,6 +105,83 @@ def test_the_documentation_lists_the_family_with_its_adapted_layers(family: Fami
 
 
 # Token ids and labels
+
+
+def examples_of_trl(base: Path, family: Family, rows: Mapping[str, Any], folder: Path) -> dict[str, Example]:
+    """Return the token ids and labels with which SFTTrainer would train on each row."""
+    datasets = {name: Dataset.from_list([as_strings(row)], on_mixed_types="use_json") for name, row in rows.items()}
+    masks: dict[str, Any] = {"assistant_only_loss": True, "completion_only_loss": True}
+    trainer = SFTTrainer(
+        family.load(base),
+        SFTConfig(str(folder), max_length=None, use_cpu=True, bf16=False, report_to=[], **masks),
+        train_dataset=next(iter(datasets.values())),
+        eval_dataset=datasets,
+        processing_class=AutoTokenizer.from_pretrained(base, trust_remote_code=False),
+    )
+    return {name: (each[0]["input_ids"], each[0]["labels"]) for name, each in trainer.eval_dataset.items()}
+
+
+def as_strings(row: Mapping[str, Any]) -> dict[str, Any]:
+    return {**row, "tools": json.dumps(row["tools"])} if "tools" in row else dict(row)
+
+
+def our_example(tokenizer: Tokenizer, row: Mapping[str, Any]) -> Example | None:
+    document = RecordReader("", tokenizer.chat_text).read(row)
+    if isinstance(document, BadRow):
+        return None
+    (tokens,) = tokenizer.encode_documents([document])
+    return token_ids(tokens).tolist(), np.where(tokens < UNLABELED, tokens.astype(np.int64), -100).tolist()
+
+
+def test_conversations_have_the_ids_of_transformers_and_the_labels_of_trl(
+    family: Family, base: Path, tmp_path: Path
+) -> None:
+    tokenizer = Manifest.from_folder(base).load_tokenizer()
+    theirs = AutoTokenizer.from_pretrained(base, trust_remote_code=False)
+    found = {name: our_example(tokenizer, row) for name, row in ROWS.items()}
+    ours = {name: example for name, example in found.items() if example}
+    assert found.keys() - ours.keys() == REFUSED_ROWS.get(family.template, set())
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("transformers.utils.chat_template_utils.datetime", FixedDate)
+        trl = examples_of_trl(base, family, {name: ROWS[name] for name in ours}, tmp_path)
+        for name, (ids, labels) in ours.items():
+            row = ROWS[name]
+            variables = {"tools": row.get("tools"), **row.get("chat_template_kwargs", {})}
+            messages = row.get("messages") or row["prompt"] + row["completion"]
+            assert ids == theirs.apply_chat_template(messages, return_dict=False, **variables), name
+            assert ids.count(theirs.bos_token_id) == 1 or not family.tokens.adds_bos
+            assert "ASK" not in theirs.decode([each for each in labels if each >= 0])
+    different = {name for name in ours if ours[name] != trl[name]}
+    assert different == REWRITTEN_ROWS.get(family.template, set())
+    if different:  # The same labels follow from the same text, which TRL's variant of the template produces.
+        theirs.chat_template = published(f"{family.template}_training")
+        theirs.save_pretrained(tmp_path / "variant")
+        variant = load_tokenizer(str(tmp_path / "variant"))
+        assert {name: our_example(variant, ROWS[name]) for name in ours} == trl
+    stops = set(tokenizer.stop_ids)
+    assert stops <= set(theirs.convert_tokens_to_ids(family.tokens.stop.split())) and stops & set(ours["one turn"][1])
+
+
+def test_documents_and_prompts_begin_as_in_transformers(family: Family, base: Path, tmp_path: Path) -> None:
+    tokenizer, text = Manifest.from_folder(base).load_tokenizer(), "the red fish\n\né"
+    theirs = AutoTokenizer.from_pretrained(base, trust_remote_code=False)
+    expected = theirs(text + theirs.eos_token)["input_ids"]
+    (tmp_path / "a.txt").write_text(text)
+    (tmp_path / "a.jsonl").write_text(json.dumps({"text": text}))
+    (tmp_path / "b.jsonl").write_text(json.dumps({"text": theirs.decode(expected)}))
+    for name in ("a.txt", "a.jsonl", "b.jsonl"):
+        assert SourceLoader(tokenizer, 64, 1, 0, None).read(str(tmp_path / name), 99).tolist() == expected
+    model, prompts = family.load(base), []
+    model.register_forward_pre_hook(
+        lambda _, __, inputs: prompts.append(inputs["input_ids"][0].tolist()), with_kwargs=True
+    )
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("transformers.utils.chat_template_utils.datetime", FixedDate)
+        question = theirs.apply_chat_template(turns(text), add_generation_prompt=True, return_dict=False)
+    list(generate_text(model, tokenizer, text, 4096, 1))
+    tokenizer.chat = None
+    list(generate_text(model, tokenizer, text, 4096, 1))
+    assert prompts == [question, theirs(text)["input_ids"]]
 
 
 # The first loss

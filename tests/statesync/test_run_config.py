@@ -83,12 +83,14 @@ def test_unknown_format_is_refused_with_advice(text: bytes) -> None:
 
 async def test_the_runs_own_tokenizer_is_served_too(tmp_path: Path) -> None:
     tokenizer.load_tokenizer("bytes").save(tmp_path / "home")
+    (tmp_path / "home" / "chat_template.jinja").write_text("{{ messages }}")
     run, hub = replace(PRESET, tokenizer=str(tmp_path / "home" / tokenizer.FILE)), MemoryHub()
     await start_peer(hub, "ann", run.link(), serve_with(RunConfigServer(run)))
     found = await fetch(hub, run.link(), tmp_path)
     assert found.run_id == run.run_id
     assert found.tokenizer == str(tmp_path / "ann" / tokenizer.FILE)
     assert (tmp_path / "ann" / tokenizer.SETTINGS).is_file()
+    assert (tmp_path / "ann" / "chat_template.jinja").read_text() == "{{ messages }}"
     with pytest.raises(ConfigError, match="this machine cannot write"):  # which is not blamed on the peer
         await fetch(hub, run.link(), tmp_path / "missing")
 

@@ -305,7 +305,19 @@ def _table_units(file: File, reader: RecordReader, footer: parquet.FileMetaData 
     parts = max(1, file.size_bytes // TABLE_UNIT_BYTES) if footer is None else footer.num_row_groups
     for part in range(parts):
         records = partial(_table_records, file, reader, footer, part, parts)
-        yield Unit(f"'{file.name}', part {part + 1} of {parts}", records, lambda record: reader.read(record.as_py()))
+        yield Unit(f"'{file.name}', part {part + 1} of {parts}", records, partial(_parse_table_row, reader))
+
+
+def _parse_table_row(reader: RecordReader, record: pyarrow.StructScalar) -> Row:
+    row = record.as_py()
+    return reader.read({name: _without_nulls(each) if isinstance(each, list) else each for name, each in row.items()})
+
+
+def _without_nulls(value: object) -> object:
+    """Remove the null fields that Parquet adds so that all messages, tool calls and tools have the same fields."""
+    if isinstance(value, dict):
+        return {key: _without_nulls(each) for key, each in value.items() if each is not None}
+    return list(map(_without_nulls, value)) if isinstance(value, list) else value
 
 
 def _text_units(file: File, reader: RecordReader, range_bytes: int) -> Iterator[Unit]:

@@ -17,7 +17,8 @@ from functools import cached_property
 from typing import Any
 
 from peer.lm.data.source import Columns, parse_columns
-from peer.lm.models.chat import Conversation, Messages, TokenizedExample
+from peer.lm.models.chat import Conversation, Messages, TokenizedExample, Variables
+from peer.lm.models.chat_labels import REASONING
 from peer.lm.models.packing import IGNORE_INDEX
 
 logger = logging.getLogger(__name__)
@@ -63,23 +64,34 @@ _AFTER_COMPLETION = {"output": ("reflection", "corrected"), "solution": ("explan
 _MASKS = ("labels", "attention_mask", "completion_mask", "assistant_masks")
 
 _UNSUPPORTED = {
-    **dict.fromkeys(("tools", "functions", "tool_calls", "function_call"), "tool calls"),
-    **dict.fromkeys(("tool", "function", "ipython", "observation", "tool_use", "tool_result"), "tool calls"),
+    **dict.fromkeys(("tool_calls", "function_call"), "tool calls outside of a message"),
+    **dict.fromkeys(("tool_use", "tool_result"), "tool calls as parts of the content"),
     **dict.fromkeys(("image", "images", "image_url", "input_image"), "images"),
     **dict.fromkeys(("audio", "audios", "input_audio"), "audio clips"),
     **dict.fromkeys(("video", "videos"), "videos"),
-    **dict.fromkeys(("reasoning_content", "thinking"), "separate reasoning fields"),
     **dict.fromkeys(("train_detail", "training_detail"), "masks within a message"),
 }
-"""Features that cannot be trained on, by the name of a column, a message's key, a role or a type of content."""
+"""Features that cannot be trained on, by the name of a column, a message's key or a type of content."""
 
-_ROLES = {"human": "user", "gpt": "assistant", "model": "assistant", "bot": "assistant", "developer": "system"}
+_TOOLS = ("tools", "functions")
+_VARIABLES = "chat_template_kwargs"
+_REASONING_KEYS = (REASONING, "thinking", "reasoning")
+
+_ROLES = {
+    "human": "user",
+    "developer": "system",
+    **dict.fromkeys(("gpt", "model", "bot", "function_call"), "assistant"),
+    **dict.fromkeys(("function", "ipython", "observation", "function_response"), "tool"),
+}
 _TRAIN_KEYS = ("weight", "train", "training")
 _MESSAGE_KEYS = {"role", "from", "content", "value", *_TRAIN_KEYS}
+_KEYS_BY_ROLE = {"assistant": {"tool_calls", "function_call", *_REASONING_KEYS}, "tool": {"name", "tool_call_id"}}
 
 MAX_REPORTED_COLUMNS = 100
 _reported: defaultdict[str, set[str]] = defaultdict(set)
 """The ignored columns that have been logged for each source. A process opens the same source several times."""
+
+_reported_omissions: set[tuple[str, str]] = set()
 
 SURROGATE = re.compile("[\ud800-\udfff]")
 
@@ -105,7 +117,7 @@ class RecordReader:
     """
 
     mapping: str
-    chat: Callable[[Messages], str]
+    chat: Callable[[Messages, Variables], str]
     source: str = ""
 
     def read(self, record: object) -> Row:
@@ -120,8 +132,11 @@ class RecordReader:
             document = self._document(record, layout, unused)
         except ValueError as error:
             return BadRow(str(error))
+        except RecursionError:
+            return BadRow("the row is nested too deeply")
         if isinstance(document, Conversation):
             document.record_bytes = len(repr(record).encode())
+            self._report_omitted(document.omitted)
         self.report_ignored(unused, layout)
         return document
 
@@ -136,11 +151,11 @@ class RecordReader:
         layout = self.layout_of(names) or {}
         needed = _top_level(layout)
         if self._mapped:
-            needed |= {*_SYSTEM}
+            needed |= {*_SYSTEM, *_TOOLS, _VARIABLES}
         else:  # Rows whose preferred columns are null fall back to another layout.
             needed |= {name for each in LAYOUTS if _top_level(each) <= {*names} for name in _top_level(each)}
             if layout.keys() & {"messages", "prompt"}:
-                needed |= {*_UNSUPPORTED}
+                needed |= {*_UNSUPPORTED, *_TOOLS, _VARIABLES, *_REASONING_KEYS}
         if layout.keys() & {"messages", "prompt"}:
             needed |= {"label"}
         self.report_ignored({*names} - needed, layout)
@@ -155,6 +170,15 @@ class RecordReader:
             logger.warning(
                 f"data '{self.source}': ignored columns: {join_names(new)}. The data is read as SOURCE#{used}"
             )
+
+    def _report_omitted(self, omitted: Iterable[str]) -> None:
+        for what in omitted:
+            if self.source and (self.source, what) not in _reported_omissions:
+                _reported_omissions.add((self.source, what))
+                logger.warning(
+                    f"data '{self.source}': the model's chat template leaves out {what}, so it is not trained on; "
+                    "check the rows with `peer preview`, or use a model whose template supports it"
+                )
 
     @cached_property
     def _mapped(self) -> Columns:
@@ -186,12 +210,17 @@ class RecordReader:
             prompt = _parse_turns(record, layout["prompt"], "user", unused)
             completion = _parse_turns(record, layout["completion"], "assistant", unused)
             messages = [*(each | {"train": False} for each in prompt), *completion]
+            names = [name for name in _REASONING_KEYS if name in unused and isinstance(record[name], str)]
+            if names and not self._mapped:
+                unused.discard(names[0])
+                messages[-1].setdefault(REASONING, _join_columns(record, names[:1]))
         system = _join_columns(record, layout.get("system", ()))
         if system and messages[0]["role"] != "system":
             messages.insert(0, {"role": "system", "content": system})
         elif system and system != messages[0]["content"]:
             raise ValueError(f'the row has two system prompts, in "{layout["system"][0]}" and in its messages')
-        return self.chat(messages)
+        variables = _parse_variables(record, unused)
+        return self.chat(messages, _replace_nested_surrogates(variables))
 
 
 def join_names(names: Iterable[object]) -> str:
@@ -268,6 +297,19 @@ def _replace_surrogates(text: str) -> str:
     return text if text.isascii() else SURROGATE.sub("\ufffd", text)
 
 
+def _replace_nested_surrogates(value: Any) -> Any:
+    """Replace the lone surrogates in a JSON value. Other types that a table may have, such as dates, become text."""
+    return json.loads(_replace_surrogates(json.dumps(value, ensure_ascii=False, default=str))) if value else value
+
+
+def _decode_json(value: object) -> Any:
+    """Decode a string that holds JSON, which is how CSV files and many datasets store nested values."""
+    if isinstance(value, str):
+        with suppress(ValueError, RecursionError):
+            return json.loads(value)
+    return value
+
+
 def _join_columns(record: RawRecord, columns: Iterable[str], allow_numbers: bool = True) -> str:
     """Join the nonempty columns with blank lines. The items of a list of strings are put on separate lines."""
     parts = []
@@ -314,33 +356,35 @@ def _parse_messages(record: RawRecord, columns: tuple[str, ...], unused: set[str
     """Parse lists of messages in the OpenAI or ShareGPT format, and add their unknown keys to `unused`."""
     messages = []
     for name in columns:
-        values = _lookup(record, name)
-        if isinstance(values, str):  # CSV files store a list as JSON.
-            with suppress(ValueError, RecursionError):
-                values = json.loads(values)
+        values = _decode_json(_lookup(record, name))
         if not (isinstance(values, list) and values and all(isinstance(each, dict) for each in values)):
             raise ValueError(f'"{name}" is neither text nor a list of messages')
         for value in values:
-            others = {key for key, each in value.items() if not _is_empty(each)} - _MESSAGE_KEYS
+            known = _MESSAGE_KEYS | _KEYS_BY_ROLE.get(role := _parse_role(value), set())
+            others = {key for key, each in value.items() if not _is_empty(each)} - known
             _refuse_unsupported(sorted(others))
             unused.update(f"{name}.{key}" for key in others)
-            messages.append(_parse_message(value))
+            messages.append(_parse_message(value, role))
     return messages
 
 
-def _parse_message(value: RawRecord) -> dict[str, Any]:
+def _parse_role(value: RawRecord) -> str:
     role = value.get("role") or value.get("from")
-    _refuse_unsupported([role])
-    content = value.get("value") if value.get("content") is None else value["content"]
-    if isinstance(content, list):
-        content = "".join(map(_text_of_part, content))
     if not isinstance(role, str):
         raise ValueError('a message has neither a "role" nor a "from"')
-    if not isinstance(content, str):
-        raise ValueError('a message has no text in "content" or "value"')
-    message: dict[str, Any] = {"role": _ROLES.get(role, role), "content": _replace_surrogates(content)}
-    if message["role"] == "assistant" and not content.strip():
-        raise ValueError("an answer is empty")
+    return _ROLES.get(role, role)
+
+
+def _parse_message(value: RawRecord, role: str) -> dict[str, Any]:
+    content = value.get("value") if value.get("content") is None else value["content"]
+    message: dict[str, Any] = {"role": role}
+    if role == "assistant":
+        message |= _parse_answer(value, content)
+    elif role == "tool":
+        message["content"] = _text_of_result(content)
+        message |= {key: str(value[key]) for key in sorted(_KEYS_BY_ROLE[role]) if value.get(key)}
+    else:
+        message["content"] = _text_of_content(content)
     for key in _TRAIN_KEYS:
         if value.get(key) not in (None, 0, 1):
             raise ValueError(f'the "{key}" of a message must be 0 or 1')
@@ -348,7 +392,75 @@ def _parse_message(value: RawRecord) -> dict[str, Any]:
             raise ValueError(f'only the assistant\'s messages can be selected with "{key}"')
         if value.get(key) == 0:
             message["train"] = False
-    return message
+    return dict(_replace_nested_surrogates(message))
+
+
+def _parse_answer(value: RawRecord, content: object) -> dict[str, Any]:
+    """Return the content, the reasoning and the tool calls of a message of the assistant."""
+    calls = _decode_json(value.get("tool_calls") or value.get("function_call"))
+    if "function_call" in (value.get("role"), value.get("from")):  # ShareGPT stores the calls as the text.
+        calls = _decode_json(content)
+        content = ""
+    reasoning = next((value[key] for key in _REASONING_KEYS if value.get(key)), "")
+    if isinstance(content, list):
+        thoughts = [each for each in content if isinstance(each, dict) and each.get("type") in _REASONING_KEYS]
+        reasoning = reasoning or "".join(
+            _text_of_content(each.get(each["type"], each.get("text"))) for each in thoughts
+        )
+        content = [each for each in content if each not in thoughts]
+    answer: dict[str, Any] = {"content": _text_of_content("" if content is None and calls else content)}
+    if not (calls or answer["content"].strip()):
+        raise ValueError("an answer is empty")
+    if not isinstance(reasoning, str):
+        raise ValueError("the reasoning of an answer is not text")
+    if reasoning:
+        answer[REASONING] = reasoning
+    if calls:
+        answer["tool_calls"] = [_parse_call(each) for each in (calls if isinstance(calls, list) else [calls])]
+    return answer
+
+
+def _parse_call(call: Any) -> dict[str, Any]:
+    """Return a tool call in the form that transformers documents, in which the arguments are an object."""
+    function = call.get("function", call) if isinstance(call, dict) else None
+    if not (isinstance(function, dict) and isinstance(function.get("name"), str)):
+        raise ValueError('a tool call has no "name"')
+    arguments = _decode_json(function.get("arguments") or {})
+    if not isinstance(arguments, dict):
+        raise ValueError('the "arguments" of a tool call are not a JSON object')
+    identifier = {"id": call["id"]} if call.get("id") else {}
+    return identifier | {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
+
+
+def _parse_variables(record: RawRecord, unused: set[str]) -> dict[str, Any]:
+    """Return the row's tools and its other variables for the chat template, and remove them from `unused`."""
+    variables = _decode_json(record[_VARIABLES]) if _VARIABLES in unused else {}
+    if not isinstance(variables, dict):
+        raise ValueError(f'"{_VARIABLES}" is not an object')
+    unused.discard(_VARIABLES)
+    variables = {key: value for key, value in variables.items() if value is not None}
+    column = next((name for name in _TOOLS if name in unused), "")
+    unused.discard(column)
+    tools = _decode_json(variables.pop("tools", None) or record.get(column)) or []
+    if not (isinstance(tools, list) and all(isinstance(_decode_json(each), dict) for each in tools)):
+        raise ValueError(f'"{column or "tools"}" is not a list of JSON schemas')
+    return variables | ({"tools": list(map(_decode_json, tools))} if tools else {})
+
+
+def _text_of_content(content: object) -> str:
+    if isinstance(content, list):
+        return "".join(map(_text_of_part, content))
+    if not isinstance(content, str):
+        raise ValueError('a message has no text in "content" or "value"')
+    return content
+
+
+def _text_of_result(content: object) -> str:
+    """Return the content of a tool's message, which may also be any JSON value."""
+    match content:
+        case None | str() | [{"type": "text" | "image" | "image_url"}, *_]:
+            return _text_of_content(content)
+    return json.dumps(content, ensure_ascii=False, default=str)
 
 
 def _text_of_part(part: object) -> str:

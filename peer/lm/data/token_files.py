@@ -12,7 +12,7 @@ import re
 import shutil
 import struct
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -38,7 +38,7 @@ from peer.lm.models.packing import (
     split_conversations,
     token_ids,
 )
-from peer.lm.models.tokenizer import Tokenizer, last_gap
+from peer.lm.models.tokenizer import Tokenizer
 from peer.system import files as system_files
 from peer.system.units import quantity
 
@@ -54,7 +54,7 @@ SMALL_SEQUENCES = 100
 PART = ".part"
 """Suffix of the temporary folder in which a cache file is written."""
 
-_FORMAT = "5"
+_FORMAT = "6"
 """Version of the cache format. Increment it whenever a change affects the tokens produced for the same text."""
 
 
@@ -182,20 +182,11 @@ def _tokenize(file: File, tokenizer: Tokenizer, reader: RecordReader, row_filter
             return []
         row_filter.check_kind(str)
         row_filter.valid += 1
-        return [np.concatenate(list(_tokenize_text(file, tokenizer)))]
+        with io.TextIOWrapper(file.open_decompressed(), "utf-8-sig", errors="surrogateescape") as stream:
+            chunks = iter(lambda: replace_invalid_bytes(file.name, stream.read(_CHUNK)), "")
+            return [np.concatenate(list(tokenizer.encode_long_document(chunks)))]
     except READ_ERRORS as error:
         raise unreadable(file.name, error) from error
-
-
-def _tokenize_text(file: File, tokenizer: Tokenizer) -> Iterator[Tokens]:
-    with io.TextIOWrapper(file.open_decompressed(), "utf-8-sig", errors="surrogateescape") as stream:
-        text = ""
-        while chunk := stream.read(_CHUNK):
-            text += replace_invalid_bytes(file.name, chunk)
-            cut = last_gap(text)
-            yield tokenizer.encode(text[:cut])
-            text = text[cut:]
-    yield from tokenizer.encode_documents([text])
 
 
 def fingerprint(files: list[Path]) -> str:
@@ -223,7 +214,7 @@ def cached_tokens(
     """
     if cache is None:
         return read()
-    name = hashlib.sha256(f"{_FORMAT} {key} {tokenizer.fingerprint} {tokenizer.chat}".encode()).hexdigest()
+    name = hashlib.sha256(f"{_FORMAT} {key} {tokenizer.fingerprint} {tokenizer.chat_config}".encode()).hexdigest()
     path = cache / f"tokens-{name[:32]}.npy"
     with suppress(OSError, EOFError, ValueError, TokenError):
         mapped = np.load(path, mmap_mode="r")

@@ -122,8 +122,7 @@ def _derive_generation_config(model: Any, tokenizer: Tokenizer) -> Any:
     settings = GenerationConfig.from_model_config(model.config)
     settings._from_model_config = False  # Otherwise, transformers ignores the keys that the model's config lacks.
     declared = settings.eos_token_id if isinstance(settings.eos_token_id, list) else [settings.eos_token_id]
-    end_of_turn = tokenizer.encode(tokenizer.chat.end_of_turn)[-1:].tolist() if tokenizer.chat else []
-    ends = [each for each in dict.fromkeys([*declared, tokenizer.end_of_text, *end_of_turn]) if each is not None]
+    ends = [each for each in dict.fromkeys([*declared, *tokenizer.stop_ids]) if each is not None]
     settings.eos_token_id = ends if len(ends) > 1 else ends[0]
     if padding := list(range(tokenizer.vocabulary_size, getattr(model.config.get_text_config(), "vocab_size", 0))):
         settings.suppress_tokens = padding

@@ -32,7 +32,7 @@ def generate_text(
 ) -> Generator[str, None, None]:
     """Generate a completion of a prompt, yielding the text incrementally.
 
-    Each yielded piece consists of whole characters. Generation stops at the end-of-text token.
+    Each yielded piece consists of whole characters. Generation stops at the end of the text or of the answer.
 
     Args:
         model: A causal language model.
@@ -45,11 +45,10 @@ def generate_text(
         top_p: Nucleus sampling threshold.
         seed: Sampling seed.
     """
-    stop_ids = [tokenizer.end_of_text]
-    if tokenizer.chat:
-        prompt = tokenizer.chat.prompt(prompt)
-        stop_ids += tokenizer.encode(tokenizer.chat.end_of_turn)[-1:].tolist()
-    ids = tokenizer.encode(prompt).tolist() or [tokenizer.end_of_text]
+    stop_ids = tokenizer.stop_ids
+    # A chat template adds the BOS token itself.
+    encoded = tokenizer.encode(tokenizer.chat.prompt(prompt)) if tokenizer.chat else tokenizer.encode_beginning(prompt)
+    ids = encoded.tolist() or [tokenizer.end_of_text]
     if len(ids) >= context:
         logger.info(f"the prompt exceeds the context length of {context:,} tokens; keeping the last {context // 2:,}")
         ids = ids[-(context // 2) :]

@@ -1,7 +1,8 @@
-"""Tokenizers: the bundled "bytes" and "gpt2", or any tokenizer.json."""
+"""Tokenizers: the bundled "bytes" and "gpt2", or any tokenizer.json, which transformers interprets."""
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import itertools
 import json
@@ -9,7 +10,7 @@ import logging
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,16 @@ from numpy.typing import NDArray
 from tokenizers import decoders, models, pre_tokenizers
 
 from peer.errors import ConfigError
-from peer.lm.models.chat import ChatFormat, Conversation, Messages, TokenizedExample
+from peer.lm.models import auto_tokenizer
+from peer.lm.models.chat import (
+    ChatConfig,
+    ChatTemplate,
+    Conversation,
+    Messages,
+    TokenizedExample,
+    Variables,
+    render_plain,
+)
 from peer.lm.models.packing import START, UNLABELED
 
 logger = logging.getLogger(__name__)
@@ -87,13 +97,20 @@ class Tokenizer:
     Attributes:
         end_of_text: Id of the end-of-text token.
         vocabulary_size: Size of the vocabulary, defined as the highest token id plus one.
+        prefix: The ids with which the tokenizer begins a text, which are usually a BOS token or nothing.
         fingerprint: SHA-256 hash of the tokenizer's files, as a hexadecimal string.
-        chat: The run's chat format, if it has one.
+        chat: The model's chat template, if it has one.
+        chat_config: Which tokens of a conversation are trained on.
         is_shipped: Whether the tokenizer is bundled with peerloom.
     """
 
     def __init__(
-        self, backend: tokenizers.Tokenizer, end_of_text: str, name: str = "", files: Mapping[str, bytes] | None = None
+        self,
+        backend: tokenizers.Tokenizer,
+        end_of_text: str,
+        name: str = "",
+        files: Mapping[str, bytes] | None = None,
+        chat: ChatTemplate | None = None,
     ) -> None:
         # The fingerprint covers the original files, because the library's serialization varies between versions.
         self._files = files or {}
@@ -104,20 +121,22 @@ class Tokenizer:
         vocabulary = backend.get_vocab(with_added_tokens=True)
         self.end_of_text: int = vocabulary[end_of_text]
         self.vocabulary_size: int = 1 + max(vocabulary.values())
-        self.chat: ChatFormat | None = None
+        sample = backend.encode(end_of_text)
+        self.prefix: list[int] = sample.ids[: sample.sequence_ids.index(0)]
+        self.chat = chat
+        self.chat_config = ChatConfig()
         self._warned_of_no_template = False
 
     @property
     def dtype(self) -> type[np.unsignedinteger[Any]]:
-        """The dtype of token arrays: uint16 if all ids fit in 16 bits and there is no chat format, otherwise uint32."""
+        """The dtype of token arrays: uint16 if all ids fit in 16 bits and there is no template, otherwise uint32."""
         return np.uint16 if self.vocabulary_size <= 1 << 16 and self.chat is None else np.uint32
 
-    @cached_property
-    def has_chat_template(self) -> bool:
-        """Whether the tokenizer's files include a chat template."""
-        return "chat_template.jinja" in self._files or bool(
-            json.loads(self._files.get(SETTINGS, "{}")).get("chat_template")
-        )
+    @property
+    def stop_ids(self) -> list[int]:
+        """The ids at which generation stops: the end of a text, and the end of an answer if `chat` is set."""
+        ends = map(self._backend.token_to_id, self.chat.stop_tokens if self.chat else ())
+        return list(dict.fromkeys([self.end_of_text, *(each for each in ends if each is not None)]))
 
     def encode(self, text: str) -> Ids:
         """Return the token ids of a text, without adding special tokens.
@@ -130,14 +149,37 @@ class Tokenizer:
             return self._encode_conversation(text)
         return np.concatenate([np.empty(0, self.dtype), *self._encode_pieces(_pieces(text))])
 
+    def encode_beginning(self, text: str) -> Ids:
+        """Return the token ids of the beginning of a document, which start with `prefix` exactly once."""
+        return self._begin(self.encode(text))
+
     def encode_documents(self, texts: Sequence[str]) -> list[Ids]:
-        """Encode documents in parallel, appending the end-of-text token to each document that is not a conversation."""
+        """Encode documents in parallel. Unless it is a conversation, each gets `prefix` and the end-of-text token."""
         if isinstance(texts[0], Conversation):
             return [self.encode(text) for text in texts]
         end = np.array([self.end_of_text], self.dtype)
         pieces = [list(_pieces(text)) for text in texts]
         encoded = self._encode_pieces(itertools.chain(*pieces))
-        return [np.concatenate([*itertools.islice(encoded, len(each)), end]) for each in pieces]
+        return [
+            self._begin(np.concatenate([*itertools.islice(encoded, len(each)), end[text.endswith(self._end) :]]))
+            for text, each in zip(texts, pieces, strict=True)
+        ]
+
+    def encode_long_document(self, chunks: Iterable[str]) -> Iterator[Ids]:
+        """Encode one document as `encode_documents` does, without holding all of its text in memory."""
+        encode, text = self.encode_beginning, ""
+        for chunk in chunks:
+            cut = last_gap(text)
+            if cut:
+                yield encode(text[:cut])
+                encode = self.encode
+            text = text[cut:] + chunk
+        yield encode(text if text.endswith(self._end) else text + self._end)
+
+    def _begin(self, ids: Ids) -> Ids:
+        if ids[: len(self.prefix)].tolist() == self.prefix:
+            return ids
+        return np.concatenate([np.array(self.prefix, self.dtype), ids])
 
     def _encode_pieces(self, pieces: Iterator[str]) -> Iterator[Ids]:
         while batch := list(itertools.islice(pieces, _PIECES)):
@@ -165,25 +207,19 @@ class Tokenizer:
         ids[:1] |= START | UNLABELED
         return ids
 
-    def chat_text(self, messages: Messages) -> str:
-        """Render messages as `ChatFormat.render` does, or as plain text if the model has no chat template.
+    def chat_text(self, messages: Messages, variables: Variables | None = None) -> str:
+        """Render messages as `ChatTemplate.render` does, or as plain text if the model has no chat template.
 
         Raises:
             ValueError: If the conversation cannot be represented.
         """
         if self.chat:
-            return self.chat.render(messages)
-        if self.has_chat_template:
-            raise ConfigError(
-                "the data has conversations, but the run has no chat format; train on plain text, or create "
-                "the run with --init from a model whose chat template is supported"
-            )
-        if not all(each.get("train", True) for each in messages if each["role"] == "assistant"):
-            raise ValueError("an answer is excluded from the loss, which requires a model with a chat template")
+            return self.chat.render(messages, variables or {}, self.chat_config)
+        text = render_plain(messages, variables or {})
         if not self._warned_of_no_template:
             self._warned_of_no_template = True
             logger.warning("the model has no chat template, so all turns of a conversation are treated as plain text")
-        return "\n\n".join(f"{each['role']}: {each['content']}" for each in messages)
+        return text
 
     def decode(self, ids: Iterable[int], skip_special: bool = False) -> str:
         """Decode token ids, optionally skipping special tokens. Invalid UTF-8 becomes U+FFFD."""
@@ -229,23 +265,22 @@ class Tokenizer:
             (folder / SETTINGS).write_bytes(_settings(self._end, bos_token=self._end))
 
 
-def load_tokenizer(name: str, embeddings: int | None = None, chat: ChatFormat | None = None) -> Tokenizer:
-    """Load a bundled tokenizer or a tokenizer.json file.
+def load_tokenizer(
+    name: str, embeddings: int | None = None, chat: ChatConfig | None = None, model_type: str = ""
+) -> Tokenizer:
+    """Load a bundled tokenizer or a tokenizer.json file. Files with the same content are parsed only once.
 
     Args:
         name: "bytes", "gpt2", or the path of a tokenizer.json or of its folder.
         embeddings: The model's vocabulary size. Special tokens with higher ids, such as "[PAD]", are dropped.
-        chat: The run's chat format. Ignored for bundled tokenizers.
+        chat: The run's [chat] section.
+        model_type: The type of the model, on which transformers bases its choice of the tokenizer's class.
 
     Raises:
         ConfigError: If the tokenizer is missing or invalid.
     """
-    if name == "bytes":
-        return Tokenizer(_byte_level(_bytes(), use_regex=False), END_OF_TEXT, name)
-    if name == "gpt2":
-        # Build the tokenizer manually, because GPT2TokenizerFast silently creates an empty one from these two files.
-        model = models.BPE.from_file(str(_ASSETS / "encoder.json"), str(_ASSETS / "vocab.bpe"))
-        return Tokenizer(_byte_level(model, use_regex=True), END_OF_TEXT, name)
+    if name in SHIPPED:
+        return copy.copy(_shipped(name))
     path = Path(name)
     path = path / FILE if os.path.isdir(path) else path
     # Unlike Path.is_file, os.path.isfile does not raise an error for strings that are not valid paths.
@@ -256,7 +291,14 @@ def load_tokenizer(name: str, embeddings: int | None = None, chat: ChatFormat | 
             f"there is no tokenizer at '{path}'; ask the run's organizer for its {FILE} and {SETTINGS}, and put them "
             "in that folder"
         )
-    return _from_file(path, embeddings, chat)
+    found = read_files(path)
+    end = _declared_end(path.with_name(SETTINGS))
+    try:
+        loaded = copy.copy(_from_files(tuple(found.items()), end, embeddings, model_type))
+    except ValueError as error:
+        raise ConfigError(f"'{path}' {error}") from error
+    loaded.chat_config = chat or ChatConfig()
+    return loaded
 
 
 def fingerprints(folder: Path) -> set[str]:
@@ -288,6 +330,15 @@ def last_gap(text: str) -> int:
     return found.end() if found else len(text)
 
 
+@lru_cache
+def _shipped(name: str) -> Tokenizer:
+    if name == "bytes":
+        return Tokenizer(_byte_level(_bytes(), use_regex=False), END_OF_TEXT, name)
+    # Build the tokenizer manually, because GPT2TokenizerFast silently creates an empty one from these two files.
+    model = models.BPE.from_file(str(_ASSETS / "encoder.json"), str(_ASSETS / "vocab.bpe"))
+    return Tokenizer(_byte_level(model, use_regex=True), END_OF_TEXT, name)
+
+
 def _bytes() -> models.BPE:
     # ByteLevel represents each byte as one printable character. The token id of a byte equals its value.
     printable = [*range(33, 127), *range(161, 173), *range(174, 256)]
@@ -316,24 +367,20 @@ def _read(path: Path) -> bytes:
         raise ConfigError(f"cannot read tokenizer '{path}': {error.strerror}") from error
 
 
-def _from_file(path: Path, embeddings: int | None, chat: ChatFormat | None) -> Tokenizer:
-    found = read_files(path)
-    try:
-        settings = json.loads(found[FILE]) | json.loads(chat.pipeline if chat else "{}")
-        added = settings.get("added_tokens", [])
-        used = [token for token in added if not (embeddings and token["special"] and token["id"] >= embeddings)]
-        backend = tokenizers.Tokenizer.from_str(json.dumps(settings | {"added_tokens": used}))
-    except Exception as error:  # The tokenizers library does not raise a more specific exception type.
-        raise ConfigError(f"'{path}' is not a tokenizer ({error}); use a tokenizer.json") from error
-    backend.no_truncation()
-    backend.no_padding()
-    end = _declared_end(path.with_name(SETTINGS))
-    known = [each for each in (end, *_ENDS) if each is not None and backend.token_to_id(each) is not None]
+@lru_cache(maxsize=2)
+def _from_files(
+    files: tuple[tuple[str, bytes], ...], declared_end: str | None, embeddings: int | None, model_type: str
+) -> Tokenizer:
+    """Parse the files of a tokenizer. They are the key of the cache, because a run copies them between folders."""
+    found = dict(files)
+    backend, special_tokens = auto_tokenizer.load(found, model_type, embeddings)
+    known = [each for each in (declared_end, *_ENDS) if each is not None and backend.token_to_id(each) is not None]
     if not known:
-        raise ConfigError(f"tokenizer '{path}' has no end-of-text token; set eos_token in its tokenizer_config.json")
-    loaded = Tokenizer(backend, known[0], files=_with_settings(found, known[0]))
-    loaded.chat = chat
-    return loaded
+        raise ValueError("has no end-of-text token; set eos_token in its tokenizer_config.json")
+    sources = auto_tokenizer.read_chat_templates(found)
+    added_tokens = [each.content for each in backend.get_added_tokens_decoder().values()]
+    chat = ChatTemplate(sources, {"eos_token": known[0]} | special_tokens, added_tokens) if sources else None
+    return Tokenizer(backend, known[0], files=_with_settings(found, known[0]), chat=chat)
 
 
 def _with_settings(found: Mapping[str, bytes], end_of_text: str) -> dict[str, bytes]:

@@ -105,7 +105,7 @@ class GradientAccumulator:
 
         Args:
             windows: Token ids of shape (sequences, length + 1). The ids may include the flags defined in
-                `peer.lm.models.chat`.
+                `peer.lm.models.packing`.
             share: Fraction of the data-parallel batch that is handled by this process.
             scale: Loss scaling factor for float16 training.
 

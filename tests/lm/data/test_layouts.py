@@ -23,9 +23,10 @@ from peer.lm.data import loader
 from peer.lm.data.loader import SourceLoader
 from peer.lm.data.sampler import Cursor, Tokens
 from peer.lm.manifest import Manifest
+from peer.lm.models.chat import ChatConfig
 from peer.lm.models.packing import UNLABELED, token_ids
 from peer.lm.models.tokenizer import load_tokenizer
-from tests.lm.chat_templates import chat_run, turns
+from tests.lm.chat_templates import ROWS, answer, call, chat_run, published, result, tool, turns
 from tests.lm.fake_huggingface_hub import FakeHub
 from tests.support.messages import collect_messages
 
@@ -123,13 +124,13 @@ def ids_and_labels(tokens: Tokens) -> tuple[list[int], list[int]]:
 
 
 def expected(reference: Any, messages: list[Row]) -> tuple[list[int], list[int]]:
-    """Label what each answer adds to its generation prompt, except for the newline after its end-of-turn token."""
+    """Label what each answer adds to its generation prompt."""
     ids = reference.apply_chat_template(messages, return_dict=False)
     labels = [-100] * len(ids)
     for at, message in enumerate(messages):
         if message["role"] == "assistant" and message["content"] != "WRONG":
             start = len(reference.apply_chat_template(messages[:at], add_generation_prompt=True, return_dict=False))
-            end = len(reference.apply_chat_template(messages[: at + 1], return_dict=False)) - 1
+            end = len(reference.apply_chat_template(messages[: at + 1], return_dict=False))
             labels[start:end] = ids[start:end]
     return ids, labels
 
@@ -144,6 +145,67 @@ def test_a_layout_has_the_ids_and_labels_of_the_chat_template(
     ids, labels = expected(reference, messages)
     assert ids_and_labels(sources.read(source, LENGTH)[: len(ids)]) == (ids, labels)
     assert [ids_and_labels(each) for each in sources.examples(source, 9)] == [(ids, labels)]
+
+
+TOOLS = [tool("weather", "city"), tool("clock", "zone")]
+CALLS = [call("weather", city="Rome"), call("clock", 2, zone="Z")]
+RESULTS = [result('{"sky": "clear"}', "weather"), result("noon", "clock", 2)]
+WITH_TOOLS: Row = {"messages": [QA[0], answer("", tool_calls=CALLS), *RESULTS, QA[1]], "tools": TOOLS}
+REASONED: Row = {"messages": [QA[0], answer("A", reasoning_content="R")]}
+AS_STRINGS = [
+    each | {"function": each["function"] | {"arguments": json.dumps(each["function"]["arguments"])}} for each in CALLS
+]
+SHARE_GPT_TOOLS = [
+    {"from": "human", "value": "Q"},
+    {"from": "function_call", "value": json.dumps([each["function"] for each in CALLS])},
+    *({"from": "observation", "value": each["content"]} for each in RESULTS),
+    {"from": "gpt", "value": "A"},
+]
+VARIANTS: dict[str, tuple[Row, Row]] = {
+    "tool calls": (WITH_TOOLS, WITH_TOOLS),
+    "strings": (
+        {"messages": [QA[0], {"role": "assistant", "tool_calls": AS_STRINGS}, *RESULTS, QA[1]]}
+        | {"tools": json.dumps(TOOLS)},
+        WITH_TOOLS,
+    ),
+    "sharegpt": ({"conversations": SHARE_GPT_TOOLS, "tools": json.dumps(TOOLS)}, WITH_TOOLS),
+    "reasoning_content": (REASONED, REASONED),
+    "thinking": ({"messages": [QA[0], answer("A", thinking="R")]}, REASONED),
+    "reasoning": ({"messages": [QA[0], answer("A", reasoning="R")]}, REASONED),
+    "column": ({"question": "Q", "reasoning": "R", "answer": "A"}, REASONED),
+    "part": (
+        {
+            "messages": [
+                QA[0] | {"content": parts("Q")},
+                QA[1] | {"content": [{"type": "thinking", "thinking": "R"}, *parts("A")]},
+            ]
+        },
+        REASONED,
+    ),
+    "variables": (ROWS["thinking off"], ROWS["thinking off"]),
+}
+"""Rows with reasoning or tools, each with the row in the form of transformers that it stands for."""
+
+
+@pytest.fixture(scope="module")
+def reasoning_run(tmp_path_factory: pytest.TempPathFactory) -> Manifest:
+    return chat_run(tmp_path_factory.mktemp("reasoning"), "{{ enable_thinking }}" + published("qwen3"))
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "parquet"])
+@pytest.mark.parametrize("name", VARIANTS)
+def test_reasoning_and_tools_reach_the_template(
+    name: str, suffix: str, reasoning_run: Manifest, tmp_path: Path
+) -> None:
+    row, meant = VARIANTS[name]
+    tokenizer, messages = reasoning_run.load_tokenizer(), collect_messages()
+    (tokens,) = SourceLoader(tokenizer, 4096, 1, 0, None).examples(write(tmp_path / f"a.{suffix}", [row]), 9)
+    variables = {"tools": meant.get("tools"), **meant.get("chat_template_kwargs", {})}
+    theirs = AutoTokenizer.from_pretrained(Path(reasoning_run.tokenizer).parent)
+    assert tokenizer.decode(token_ids(tokens)) == theirs.apply_chat_template(
+        meant["messages"], tokenize=False, **variables
+    )
+    assert messages == []
 
 
 def test_messages_are_read_from_json_in_a_csv_file(sources: SourceLoader, reference: Any, tmp_path: Path) -> None:
@@ -173,8 +235,7 @@ def test_formatted_examples_keep_their_labels_and_need_no_template(
 
 def test_an_excluded_answer_is_never_trained_on(run: Manifest, tmp_path: Path) -> None:
     source = write(tmp_path / "a.jsonl", [LAYOUTS["weight"][0]])
-    assert run.chat
-    tokenizer = replace(run, chat=replace(run.chat, loss="all")).load_tokenizer()
+    tokenizer = replace(run, chat=ChatConfig(loss="all")).load_tokenizer()
     (tokens,) = SourceLoader(tokenizer, LENGTH, 1, 0, None).examples(source, 1)
     trained = tokenizer.decode(tokens[tokens < UNLABELED])
     assert "user\nQ" in trained and "WRONG" not in trained and "assistant\nB" in trained
@@ -182,19 +243,20 @@ def test_an_excluded_answer_is_never_trained_on(run: Manifest, tmp_path: Path) -
         SourceLoader(load_tokenizer("bytes"), LENGTH, 1, 0, None).open([source])
 
 
-CALL = {"role": "assistant", "content": None, "tool_calls": [{"function": {"name": "f"}}]}
+CALL = {"role": "assistant", "content": None, "tool_calls": [{"function": {"name": "look"}}]}
 PICTURE = {"role": "user", "content": [*parts("Q"), {"type": "image_url", "image_url": {"url": "a.png"}}]}
 
 
 @pytest.mark.parametrize(
     ("row", "words"),
     [
-        ({"messages": [QA[0], CALL]}, 'tool calls .*"tool_calls"'),
-        ({"messages": QA, "tools": [{"type": "function"}]}, 'tool calls .*"tools"'),
-        ({"conversations": [{"from": "function_call", "value": "{}"}]}, 'tool calls .*"function_call"'),
+        ({"messages": [QA[0], CALL]}, "does not render tool calls"),
+        ({"messages": QA, "tools": "weather"}, '"tools" is not a list'),
+        ({"conversations": [{"from": "function_call", "value": '{"a": 1}'}]}, 'no "name"'),
+        ({"messages": [QA[0], answer("", tool_calls=[{"name": "f", "arguments": "{"}])]}, "not a JSON object"),
+        ({"messages": QA, "chat_template_kwargs": {"chat_template": "A"}}, 'must not set "chat_template"'),
         ({"messages": [PICTURE, QA[1] | {"content": parts("A")}]}, 'images .*"image_url"'),
         ({"question": "Q", "answer": "A", "image": "a.png"}, 'images .*"image"'),
-        ({"messages": [QA[0], QA[1] | {"reasoning_content": "R"}]}, '"reasoning_content"'),
         ({"conversations": share_gpt("Q", "A", train_detail=[{"begin_offset": 0}])}, '"train_detail"'),
         ({"conversations": share_gpt("Q", "A", weight=0.5)}, '"weight" .* 0 or 1'),
         ({"conversations": share_gpt("Q", "A", weight=0)}, "every answer is excluded"),
@@ -232,7 +294,10 @@ def test_every_ignored_column_and_every_reason_to_skip_is_named(
     sources.open([write(tmp_path / f"a.{suffix}", rows)]).close()
     ignored = " ".join(each for each in messages if "ignored columns" in each)
     assert ignored.count("topic") == ignored.count("messages.name") == 1 and "late" in ignored
-    assert any("2 because tool calls" in each and "1 because images" in each for each in messages)
+    assert any(
+        "2 because the chat template does not render tool calls" in each and "1 because images" in each
+        for each in messages
+    )
     messages.clear()
     sources.open([str(shutil.copy(tmp_path / f"a.{suffix}", tmp_path / f"cached.{suffix}"))]).close()
     assert any("ignored columns" in each and "topic" in each for each in messages)
@@ -269,8 +334,8 @@ SHOWN = f"""<|im_start|>system
   | <|im_start|>user
   | Ü?<|im_end|>
   | <|im_start|>assistant
-  | ⟦Arr 😀<|im_end|>⟧
-"""
+  | ⟦Arr 😀<|im_end|>
+  | ⟧"""
 
 
 @pytest.mark.parametrize("place", ["tokenized", "streamed", "hub"])
