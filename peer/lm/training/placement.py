@@ -49,6 +49,9 @@ A GPT-2 layer saves 17 activations per token and hidden unit (arXiv:2205.05198).
 save more activations.
 """
 
+RECURRENT_ACTIVATIONS = 4
+"""Factor by which a recurrent layer saves more activations, as traced for Qwen3.5's implementation in plain PyTorch."""
+
 Shapes = Mapping[str, tuple[int, ...]]
 Sizes = dict[str, dict[str, int]]
 """Sizes in bytes, keyed by state category ("anchor", "inner" or "resident") and parameter name."""
@@ -132,11 +135,17 @@ def pass_bytes(config: dict[str, Any], shapes: Shapes, tokens: int, dtype: torch
     shape = configs.shape_of(config)
     layers, width, vocabulary = shape.layers, shape.width, shape.vocabulary
     layer_bytes = LAYER_ACTIVATIONS * dtype.itemsize * width
-    activation_bytes = 4 * width * layers + 2 * layer_bytes if checkpointing else layers * layer_bytes
+    settings = configs.text_settings(config)
+    kinds = getattr(settings, "layer_types", None) or ["attention"] * layers
+    factors = [RECURRENT_ACTIVATIONS if kind in ("linear_attention", "mamba") else 1 for kind in kinds]
+    if checkpointing:
+        activation_bytes = 4 * width * layers + 2 * max(factors, default=1) * layer_bytes
+    else:
+        activation_bytes = sum(factors) * layer_bytes
     logit_bytes = 3 * 4 * vocabulary  # logits, log-probabilities and their gradients
     parameter_bytes = 4 if dtype is torch.float32 else 4 + dtype.itemsize
     loss_bytes = tokens * logit_bytes
-    if configs.text_settings(config).model_type in PLAIN_HEADS and tokens > chunk_tokens(vocabulary):
+    if settings.model_type in PLAIN_HEADS and tokens > chunk_tokens(vocabulary):
         loss_bytes = chunk_tokens(vocabulary) * logit_bytes
         # Unless the output layer is frozen, the chunked loss also holds its gradient, and a chunk's contribution to it.
         if (vocabulary, width) in shapes.values():

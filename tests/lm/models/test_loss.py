@@ -14,6 +14,8 @@ from peer.lm.models import causal_lm
 from peer.lm.models.configs import resolve_config
 from peer.lm.models.loss import PLAIN_DECODERS, NextTokenLoss, fuse_rms_norms
 from peer.lm.models.packing import IGNORE_INDEX
+from peer.lm.training.placement import pass_bytes
+from peer.replica.state import shapes_of
 
 TOKENS = torch.randint(64, (3, 13), generator=torch.Generator().manual_seed(0))
 SMALL = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "num_attention_heads": 2, "head_dim": 8}
@@ -123,3 +125,12 @@ def test_compiled_attention_is_causal(small_chunks: None, monkeypatch: pytest.Mo
 def test_a_pass_takes_less_memory_than_the_unchunked_logits_alone(preset: str) -> None:
     trace_pass(resolve_config(preset), 8, 1024, torch.bfloat16, memory := PeakMemory())
     assert 2e9 < memory.peak_bytes < 4.5e9
+
+
+@pytest.mark.slow
+def test_the_memory_estimate_covers_recurrent_layers() -> None:
+    config = {"model_type": "qwen3_5_text", "hidden_size": 1024, "intermediate_size": 3584, "num_hidden_layers": 4}
+    config |= {"num_attention_heads": 8, "num_key_value_heads": 2, "linear_num_value_heads": 16, "vocab_size": 1024}
+    trace_pass(config, 1, 1024, torch.bfloat16, memory := PeakMemory())
+    shapes = shapes_of(causal_lm.trained_parameters(causal_lm.build_on_meta(config)))
+    assert 1 < pass_bytes(config, shapes, 1024, torch.bfloat16, checkpointing=False) / memory.peak_bytes < 1.3
