@@ -85,7 +85,7 @@ def test_friends_with_short_and_with_long_conversations_see_their_improvement(pr
     run_peer("export", "merged", "--merge", "--home", "ben")
     for name, path in files.items():
         (found,) = processes.events(name, "improvement")
-        assert found["since_round"] is None and found["heldout_tokens"] == 2 * 5
+        assert found["since_round"] is None and found["heldout_tokens"] == 2 * 6
         assert found["heldout_before"] == pytest.approx(heldout_loss(BASE, path), rel=1e-3)
         assert found["heldout_after"] == pytest.approx(heldout_loss(Path("merged"), path), rel=0.02)
         assert found["training_after"] < 0.9 * found["training_before"]
@@ -128,7 +128,7 @@ async def test_the_baseline_is_the_first_model_that_a_peer_has_had_on_its_own_da
     swarm.join("ben", data=(corpus, own))
     ann, ben = await finish(swarm, "ann", "ben")
     assert ann["since_round"] is None and ann["heldout_before"] == pytest.approx(heldout_loss(BASE, corpus), rel=1e-3)
-    assert ben["heldout_tokens"] == 5 * 5 and ben["training_after"] < ben["training_before"]
+    assert ben["heldout_tokens"] == 5 * 6 and ben["training_after"] < ben["training_before"]
     if rank:
         assert ben["since_round"] is None
         assert ben["heldout_before"] == pytest.approx(heldout_loss(BASE, own), rel=1e-3)

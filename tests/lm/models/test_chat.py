@@ -87,6 +87,17 @@ def test_ids_follow_a_tokenizer_class_that_deviates_from_its_file(tmp_path: Path
     assert tokenizer.encode("é").tolist() == AutoTokenizer.from_pretrained(tmp_path).encode("é")
 
 
+def test_a_row_with_tools_selects_the_template_that_transformers_selects(tmp_path: Path) -> None:
+    load_tokenizer("bytes").save(tmp_path)
+    source, path = CHATML.replace("<|im_end|>", "<|endoftext|>"), tmp_path / "tokenizer_config.json"
+    named = [{"name": name, "template": name + source} for name in ("default", "tool_use")]
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"chat_template": named}))
+    ours, theirs = load_tokenizer(str(tmp_path)), AutoTokenizer.from_pretrained(tmp_path)
+    for variables in ({}, {"tools": ROWS["tool call"]["tools"]}):
+        expected = theirs.apply_chat_template(turns("Q", "A"), tokenize=False, **variables)
+        assert ours.chat_text(turns("Q", "A"), variables) == expected
+
+
 def test_loss_on_all_tokens_is_a_different_run_with_its_own_cache(run: Manifest, tmp_path: Path) -> None:
     other, path = Manifest.parse(run.to_toml() + '[chat]\nloss = "all"'), write_chats(tmp_path, turns("Q", "A"))
     assert other.run_id != run.run_id == Manifest.parse(run.to_toml()).run_id
