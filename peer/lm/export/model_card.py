@@ -97,7 +97,7 @@ def model_card(found: ModelSource, run: Manifest, layout: Layout) -> str:
     warnings = "".join(f"> **Warning:** {warning}.\n\n" for warning in (*found.warnings, *layout.warnings(run)))
     rounding = ""
     if layout.kept_share not in (None, 1.0):
-        rounding = f", before rounding to the base model's dtype, which kept {layout.kept_share:.1%} of the update"
+        rounding = f"- **Rounding** to the base model's dtype has then kept {layout.kept_share:.1%} of the update\n"
     code = "\n".join(loading_code(run, layout, "FOLDER", "BASE_FOLDER"))
     return f"""---
 library_name: {"peft" if layout.is_adapter else "transformers"}
@@ -114,8 +114,8 @@ tags: [peerloom, {run.config["model_type"]}]
 - **Trained parameters:** {method}
 - **Data:** {describe_data(run.data.corpus)}; peers may have used their own data instead
 - **Weights:** {found}
-- **Validation loss** (nats per token): {found.validation_loss}{rounding}
-- **Verification:** {_describe_verification(found)}
+- **Validation loss** (nats per token): {found.validation_loss}
+{rounding}- **Verification:** {_describe_verification(found)}
 {_peer_table(found.peers)}
 ```python
 {code}

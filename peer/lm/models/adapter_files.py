@@ -119,7 +119,8 @@ def write_adapter(
     save_file({keys[name]: each for name, each in tensors.items()}, folder / WEIGHTS_FILE, {"format": "pt"})
     loaded = _load_with_peft(folder, full, model)
     if loaded is None or any(name not in loaded or not loaded[name].equal(each) for name, each in tensors.items()):
-        raise ConfigError(f"peft cannot load this adapter into {type(full.model).__name__}; use: peer export --merge")
+        kind = type(full.model).__name__
+        raise ConfigError(f"peft cannot load this adapter into {kind}; upgrade transformers, or add --merge")
 
 
 def read_adapter(folder: Path, model: Any, config: dict[str, Any]) -> dict[str, Tensor]:

@@ -108,7 +108,9 @@ def _initialize_by_fan_in(model: Any, seed: int) -> nn.Module:
 def build_on_meta(config: dict[str, Any]) -> torch.nn.Module:
     """Build a model without allocating weights."""
     with torch.device("meta"):
-        return _instantiate(config)
+        model: Any = _instantiate(config)
+    model.tie_weights()  # Transformers 5.0 omits this on the meta device.
+    return cast(nn.Module, model)
 
 
 def loss(model: Callable[..., Any], inputs: Tensor, targets: Tensor) -> Tensor:
