@@ -21,6 +21,7 @@ from peer.lm.daemon.config import Config, RunInputs, write_options
 from peer.lm.daemon.download import download_base, download_run
 from peer.lm.daemon.plan import report_model
 from peer.lm.daemon.run_data import MissingData, complete_run, pin_corpus, pin_paths, plan_length, select_data
+from peer.lm.data.loader import SourceLoader
 from peer.lm.device import expected_backend, largest_gpu_bytes
 from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
 from peer.lm.models import configs, hub
@@ -126,6 +127,7 @@ def requested_run(config: Config) -> Manifest:
         if hub.is_on_hub(config.init):
             report_model(planned)
         _check_machine(config, planned)
+        _check_chat_template(config, planned)
     return Manifest.choose(
         config.run,
         config.model,
@@ -149,6 +151,15 @@ def _check_machine(config: Config, run: Manifest) -> None:
     if backend.device.type == "cuda":
         check_gpu_fits(run, backend, largest_gpu_bytes())
     training_need(run, backend).check()
+
+
+def _check_chat_template(config: Config, run: Manifest) -> None:
+    """Raise `ConfigError` if the data has conversations, but the model's chat template is unusable."""
+    tokenizer = run.load_tokenizer()
+    if config.data and tokenizer.chat and not tokenizer.chat.is_usable:
+        loader = SourceLoader(tokenizer, run.data.sequence_length, run.shards, run.seed, cache=None)
+        for source in config.data:
+            loader.examples(source, 1)
 
 
 def _hash_request(config: Config) -> str:

@@ -94,6 +94,11 @@ class ChatTemplate:
         self._added_tokens = added_tokens
 
     @property
+    def is_usable(self) -> bool:
+        """Whether the answers of a plain conversation can be located."""
+        return "error" not in self._traits
+
+    @property
     def stop_tokens(self) -> list[str]:
         """The tokens that end an answer. The list is empty if the template is unusable."""
         return list(self._traits.get("stop_tokens", ()))

@@ -32,6 +32,7 @@ from peer.lm.models.tokenizer import Tokenizer, load_tokenizer
 from peer.lm.training.gradient_accumulation import GradientAccumulator
 from peer.system.home import Home
 from tests.lm.chat_templates import CHATML, CONFIG, ROWS, answer, call, chat_run, published, template, turns
+from tests.lm.fake_huggingface_hub import FakeHub
 from tests.lm.join_command import start
 
 CPU, LENGTH = Backend(torch.device("cpu")), 128
@@ -250,3 +251,11 @@ def test_a_start_parses_the_tokenizer_once_and_keeps_the_template(
     shutil.rmtree(base)
     assert kept.run_id == run.run_id and "assistant\nA<|endoftext|>" in kept.load_tokenizer().chat_text(turns("Q", "A"))
     assert parse.call_count == 1
+
+
+def test_an_unusable_template_is_refused_before_the_weights_are_downloaded(fake_hub: FakeHub, tmp_path: Path) -> None:
+    chat_run(fake_hub.folder / "some/chat", published("glm5"))
+    (fake_hub.folder / "some/chat/model.safetensors").write_bytes(bytes(1_000_000))
+    with pytest.raises(ConfigError, match="no end-of-turn token"):
+        start(str(tmp_path / "home"), f"--init hf:some/chat --lora 4 --data {write_chats(tmp_path, turns('Q', 'A'))}")
+    assert fake_hub.sent_bytes < 100_000
