@@ -14,6 +14,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from peer.events import EventRecord
+from peer.lm.daemon.run_data import pin_corpus
 from peer.lm.data.token_files import load_corpus
 from peer.lm.export.verification import Verifier
 from peer.lm.manifest import Manifest
@@ -139,6 +140,22 @@ async def test_the_baseline_is_the_first_model_that_a_peer_has_had_on_its_own_da
     await swarm.stop()
     shown = read_status(Home("ben")).improvement
     assert shown and vars(shown) == pytest.approx({name: ben[name] for name in vars(shown)})
+
+
+@pytest.mark.virtual
+@pytest.mark.slow
+async def test_a_friend_with_thirty_chats_trains_in_a_run_for_two_thousand() -> None:
+    run = pin_corpus(fine_tuning_run(None, write_chats("ann.jsonl", ["aaaa"] * 2000), rounds=2))
+    data = replace(run.data, sequence_length=1024)
+    swarm = MemorySwarm(Path.cwd(), replace(run, data=data, peers=2, exchange=replace(run.exchange, non_iid=True)))
+    swarm.join("ann", init=BASE, data=("ann.jsonl",))
+    await swarm.until(lambda: swarm.events("ann", "start"))
+    swarm.join("ben", data=(own := write_chats("ben.jsonl", ["bbbb"] * 30),))
+    (ben,) = await finish(swarm, "ben")
+    assert all(each["tokens"] == 8 * 128 * each["steps"] for each in swarm.events("ben", "round"))
+    assert swarm.events("ben", "validation") and swarm.peers["ben"].verdict == "one-model"
+    assert (ben["since_round"], ben["heldout_tokens"]) == (0, 2 * 5)
+    assert ben["heldout_before"] == pytest.approx(heldout_loss(BASE, own), rel=0.01)  # A download is quantized.
 
 
 @pytest.mark.virtual
