@@ -31,6 +31,7 @@ from tests.support.process_swarm import Processes, run_peer
 
 BASE = Path("base")
 SYSTEM = "S"
+LABELS = len("aaaa") + 2  # The end of the turn and its newline are trained on too.
 
 
 @pytest.fixture(autouse=True)
@@ -86,7 +87,7 @@ def test_friends_with_short_and_with_long_conversations_see_their_improvement(pr
     run_peer("export", "merged", "--merge", "--home", "ben")
     for name, path in files.items():
         (found,) = processes.events(name, "improvement")
-        assert found["since_round"] is None and found["heldout_tokens"] == 2 * 6
+        assert found["since_round"] is None and found["heldout_tokens"] == 2 * LABELS
         assert found["heldout_before"] == pytest.approx(heldout_loss(BASE, path), rel=1e-3)
         assert found["heldout_after"] == pytest.approx(heldout_loss(Path("merged"), path), rel=0.02)
         assert found["training_after"] < 0.9 * found["training_before"]
@@ -129,7 +130,7 @@ async def test_the_baseline_is_the_first_model_that_a_peer_has_had_on_its_own_da
     swarm.join("ben", data=(corpus, own))
     ann, ben = await finish(swarm, "ann", "ben")
     assert ann["since_round"] is None and ann["heldout_before"] == pytest.approx(heldout_loss(BASE, corpus), rel=1e-3)
-    assert ben["heldout_tokens"] == 5 * 6 and ben["training_after"] < ben["training_before"]
+    assert ben["heldout_tokens"] == 5 * LABELS and ben["training_after"] < ben["training_before"]
     if rank:
         assert ben["since_round"] is None
         assert ben["heldout_before"] == pytest.approx(heldout_loss(BASE, own), rel=1e-3)
@@ -154,7 +155,7 @@ async def test_a_friend_with_thirty_chats_trains_in_a_run_for_two_thousand() -> 
     (ben,) = await finish(swarm, "ben")
     assert all(each["tokens"] == 8 * 128 * each["steps"] for each in swarm.events("ben", "round"))
     assert swarm.events("ben", "validation") and swarm.peers["ben"].verdict == "one-model"
-    assert (ben["since_round"], ben["heldout_tokens"]) == (0, 2 * 5)
+    assert (ben["since_round"], ben["heldout_tokens"]) == (0, 2 * LABELS)
     assert ben["heldout_before"] == pytest.approx(heldout_loss(BASE, own), rel=0.01)  # A download is quantized.
 
 
