@@ -160,6 +160,7 @@ class Optimizer(torch.optim.Optimizer):
         state = state_of(model, share_frozen)
         state.init_hash = hash_model(state)
         state.unshared_signs = sample_signs(state.unshared)
+        self._step_began_s = runtime.monotonic()
         self._frozen_guard = FrozenGuard(model, state.fixed.keys())
         if isinstance(offload, bool):
             offload = {"anchor": state.weights} if offload else {}
@@ -196,8 +197,9 @@ class Optimizer(torch.optim.Optimizer):
 
         This method also performs an outer step and saves a checkpoint whenever they are due.
 
-        This method never waits for another peer during training. However, it does block while this peer is paused and
-        during the final averaging after the last round. Once `finished` is True, it no longer trains the model.
+        This method never waits for another peer during training. However, it does block while this peer is paused,
+        during the final averaging after the last round, and to keep to the run's ``max_steps_per_sweep``. Once
+        `finished` is True, it no longer trains the model.
 
         Args:
             closure: An optional closure that is passed to the wrapped optimizer.
@@ -225,8 +227,17 @@ class Optimizer(torch.optim.Optimizer):
             if replica.clock.round_is_over and not self.finished:
                 with defer_interrupt():
                     self._end_round()
+        replica.queue.serve_while(self._idle_seconds_left)
         self.poll()
+        self._step_began_s = runtime.monotonic()
         return result
+
+    def _idle_seconds_left(self) -> float:
+        """Return the time until the next step is due. See `ExchangeConfig.max_steps_per_sweep`."""
+        min_step_s = self._replica.min_step_s
+        if not min_step_s or self._node.is_leaving or not self._replica.may_step:
+            return 0.0
+        return self._step_began_s + min_step_s - runtime.monotonic()
 
     @profiled("end_round")
     def _end_round(self) -> None:

@@ -452,6 +452,14 @@ class Replica:
         """The weight of this peer when models are averaged, which follows from its recent work per second."""
         return self.run.exchange.work_weight(self.outer.speed_scale * self.clock.recent_work_per_s)
 
+    @property
+    def min_step_s(self) -> float:
+        """The shortest time between the starts of two steps. See `ExchangeConfig.max_steps_per_sweep`."""
+        max_steps = self.run.exchange.max_steps_per_sweep
+        if not max_steps or self._speeds.total == 1 or self.sweep_s == math.inf:
+            return 0.0
+        return min(self.sweep_s / max_steps, self.run.round_seconds or math.inf)
+
     def cap_weight(self, claimed: float) -> float:
         """Return the weight that a partner gets for the one that it reports."""
         return self.run.exchange.cap_weight(claimed)
@@ -464,9 +472,12 @@ class Replica:
 
     @property
     def forecast(self) -> Forecast | None:
-        """What the current swarm would be worth over the whole run, or None until others have reported their speed."""
+        """What the current swarm would be worth over the whole run, or None until others have reported their speed.
+
+        There is no forecast for peers with different data, because none of them could train the model alone.
+        """
         clock = self.clock
-        if not (self._others and clock.work_per_s and self.sweep_s < math.inf):
+        if self.run.exchange.non_iid or not (self._others and clock.work_per_s and self.sweep_s < math.inf):
             return None
         machines = [Machine(clock.work_per_s, self.sweep_s, step_s=clock.step_s), *self._others]
         return Forecast.of(machines, clock.max_steps * clock.step_s, clock.budget or math.inf)
@@ -516,10 +527,9 @@ class Replica:
             if speed and each.claims.tokens_per_s and each.claims.sweep_s
         ]
         batch = median_low([clock.mean_step_work, *(each.claims.step_work or clock.mean_step_work for each in sample)])
+        self._speeds = SwarmSpeeds.of(clock.work_per_s, useful, peers, clock.mean_step_work / (batch or 1.0))
         if self.run.exchange.equal_weights:
-            self._speeds = SwarmSpeeds.of(1.0, [1.0], peers)
-        else:
-            self._speeds = SwarmSpeeds.of(clock.work_per_s, useful, peers, clock.mean_step_work / (batch or 1.0))
+            self._speeds = SwarmSpeeds(1.0 + peers, 1.0 + peers, self._speeds.slowdown)
         counts = [each.summary.tokens if is_partner(each.summary) else 0 for each in sample]
         self._min_tokens = median_low([own.tokens, *counts]), revision
         clock.record_pace(self._find_typical_pace(sample, peers))

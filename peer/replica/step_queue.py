@@ -95,6 +95,17 @@ class StepQueue:
                 self.is_idle = False
             self.serve()
 
+    def serve_while(self, seconds_left: Callable[[], float]) -> None:
+        """Run jobs as they arrive until `seconds_left`, which is called after each job, has run out."""
+        while (timeout_s := seconds_left()) > 1e-3:
+            try:
+                self.is_idle = True
+                with self._changed:
+                    self._changed.wait_for(lambda: bool(self._jobs), timeout_s)
+            finally:
+                self.is_idle = False
+            self.serve()
+
     def wake(self) -> None:
         """Make `serve_until` check its predicate."""
         with self._changed:

@@ -68,13 +68,17 @@ class ExchangeConfig:
             how much of the model each exchange covers.
         codec: "modulo" uploads 2.5 bits per exchanged weight. "none" uploads 32 bits and is exact.
         max_lag: Maximum number of rounds by which two peers may differ and still average their weights.
-        equal_weights: Whether to weight all peers equally when averaging, instead of favoring fast ones. Enable this
-            option if slow peers have data that fast peers do not have.
+        equal_weights: Whether to weight all peers equally when averaging, instead of favoring fast ones. Slow peers
+            keep their higher learning rate, so their data counts for more. Enable this option if slow peers have data
+            that fast peers do not have.
         max_speed: Cap on each peer's self-reported speed (work per second), which determines its averaging weight and
             its share of a token budget. Set it to the speed of the fastest device that you expect. By default, a peer
             counts as at most twelve times as fast as most of the others.
         non_iid: Whether each peer trains on different data, in which case even a delta from an honest partner may
             increase a peer's loss. Deltas are still clipped, but partners are not scored by their effect on the loss.
+        max_steps_per_sweep: If set, a peer with partners idles between its steps, so that it takes at most this many in
+            the time in which it exchanges the whole model once. This keeps a short run from ending before the peers
+            have learned from each other. A peer never idles for longer than a round.
     """
 
     per_round: Annotated[int, Field(ge=0, le=1000)] = 64
@@ -83,6 +87,7 @@ class ExchangeConfig:
     equal_weights: bool = False
     max_speed: Annotated[float, Field(ge=1e-6, le=1e15)] | None = None
     non_iid: bool = False
+    max_steps_per_sweep: Annotated[float, Field(ge=1, le=1e9)] | None = None
 
     def work_weight(self, work_per_s: float) -> float:
         """Return the averaging weight of a peer with the given speed. See `peer.replica.outer_rule`."""
