@@ -56,6 +56,15 @@ FINE_TUNING_LR = 0.1
 The unscaled learning rate would degrade the pretrained weights.
 """
 
+FINE_TUNING_BETA1 = 0.5
+"""AdamW's β₁ when fine-tuning. With 0.9, the outer momentum needs a lag of 40 steps, too long for a short run."""
+
+FINE_TUNING_OUTER = OuterConfig(max_lr_scale=3.0)
+"""The general rule for the step size, with a lower limit than that of the presets. See docs/fine-tuning.md."""
+
+FINE_TUNING_SCHEDULE = ScheduleConfig("wsd", warmup_rounds=0.004, decay_rounds=0.7)
+"""The schedule of the GPU presets, for a run of one round."""
+
 LORA_EPOCHS, LORA_BATCH, LORA_LENGTH, LORA_ROUND_S = 3.0, 4, 1024, 60.0
 """Defaults for a LoRA run: number of epochs, batch size, sequence length, and round duration in seconds."""
 
@@ -409,14 +418,15 @@ class Manifest(Run):
         return replace(self, inner=replace(self.inner, optimizer=name), outer=outer).check()
 
     def _with_fine_tuning_defaults(self) -> Manifest:
-        outer = replace(self.outer, orthogonalize=False, weight_decay_tokens=0)
-        return replace(self, inner=InnerConfig(lr=self.inner.lr * FINE_TUNING_LR), outer=outer)
+        schedule = FINE_TUNING_SCHEDULE.stretched(self.rounds)
+        inner = InnerConfig(lr=self.inner.lr * FINE_TUNING_LR, beta1=FINE_TUNING_BETA1)
+        return replace(self, inner=inner, outer=FINE_TUNING_OUTER, schedule=schedule)
 
     def _with_lora_defaults(self) -> Manifest:
         data = replace(self.data, batch=LORA_BATCH, sequence_length=self.shape.limit_length(LORA_LENGTH))
         width = self.shape.width
-        inner = InnerConfig(lr=round(1 / max(512, width), 5), beta1=0.5, weight_decay=0.0)  # see docs/fine-tuning.md
-        run = replace(self, init_hash="", data=data, inner=inner, outer=OuterConfig(gain=1.0, max_lr_scale=1.5))
+        inner = InnerConfig(lr=round(1 / max(512, width), 5), beta1=FINE_TUNING_BETA1, weight_decay=0.0)
+        run = replace(self, init_hash="", data=data, inner=inner, outer=FINE_TUNING_OUTER)
         run = replace(run, exchange=replace(run.exchange, non_iid=True))
         return replace(run, round_seconds=LORA_ROUND_S, inner_steps=None).with_length(None, LORA_EPOCHS, None)
 

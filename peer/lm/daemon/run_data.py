@@ -21,7 +21,7 @@ from peer.lm.data import source
 from peer.lm.data.batch_size import MAX_LENGTH, CorpusSize, fit_batch, fit_own_batch
 from peer.lm.data.loader import SourceLoader, estimate_tokens, pin_commit
 from peer.lm.data.source import Pin, Source, find_files, unreadable
-from peer.lm.manifest import LENGTH_KEYS, Manifest
+from peer.lm.manifest import LENGTH_KEYS, LORA_EPOCHS, LORA_ROUND_S, Manifest
 from peer.system import toml
 from peer.system.home import Home
 from peer.system.progress import activity
@@ -31,6 +31,9 @@ DEFAULT_EPOCHS = 4
 
 For up to four epochs, repeated data is almost as useful as new data (Muennighoff et al., arXiv:2305.16264).
 """
+
+MIN_SWEEPS = 100
+"""Number of times that peers with different data exchange the whole model, if the run has at least as many steps."""
 
 BLOCK_BYTES, MAX_BLOCKS = 1 << 18, 1024
 """Size of a block, in bytes, and the maximum number of blocks used to compute a fingerprint.
@@ -116,17 +119,19 @@ def pin_corpus(run: Manifest) -> Manifest:
     )
 
 
-def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Path) -> Manifest:
+def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Path, fit: bool = True) -> Manifest:
     """Set the length of a new run based on the options, the manifest file or the size of the corpus.
 
     If no length is specified, a run on a custom corpus is limited to `DEFAULT_EPOCHS` epochs. Unless there is a
-    manifest file, the batch of a pretrained model is fitted to the corpus.
+    manifest file, the batch of a pretrained model is fitted to the corpus. If such a run waits for several peers and
+    its corpus is a local file, each peer is expected to bring data of its own (see docs/fine-tuning.md).
 
     Args:
         config: The options that define the run.
         run: The run's manifest.
         sources: The run's corpus, resolved to local paths.
         cache: Folder for tokenized text.
+        fit: Whether the batch may be fitted.
 
     Raises:
         PeerError: If the size of the corpus is needed and cannot be determined.
@@ -139,8 +144,30 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
         # Do not store --peers in the manifest, because doing so would change the id of a shared run.
         logger.info(f"--peers applies only to this peer; the others must also pass --peers {config.peers}")
     is_pinned = any(each.pin for each in source.parse(sources))
-    if run.is_pretrained and config.data and not (config.run or is_pinned):
+    is_new_fine_tuning = run.is_pretrained and config.data and not (config.run or is_pinned)
+    if is_new_fine_tuning and fit:
         run = _with_fitted_batch(run, sources, cache, fit_batch)
+    if is_new_fine_tuning and (config.peers or 1) > 1 and all(each.local for each in source.parse(sources)):
+        return _for_different_data(_with_length(config, _with_more_epochs(run), sources, cache))
+    return _with_length(config, run, sources, cache)
+
+
+def _with_more_epochs(run: Manifest) -> Manifest:
+    """Return a run whose default length makes up for averaging, which dilutes what only one peer has learned."""
+    epochs = (LORA_EPOCHS if run.lora else DEFAULT_EPOCHS) * math.sqrt(run.peers or 1)
+    run = replace(run, round_seconds=run.round_seconds or LORA_ROUND_S, inner_steps=None)
+    return run.with_length(None, round(epochs, 1), None)
+
+
+def _for_different_data(run: Manifest) -> Manifest:
+    """Return a run in which each peer's data is learned, even if the peer is slow or the run is short."""
+    steps_per_peer = (run.tokens or 0) / run.tokens_per_step / (run.peers or 1)
+    max_steps = round(max(1.0, steps_per_peer / MIN_SWEEPS), 1) if run.tokens else None
+    return replace(run, exchange=replace(run.exchange, non_iid=True, equal_weights=True, max_steps_per_sweep=max_steps))
+
+
+def _with_length(config: Config, run: Manifest, sources: Sequence[str], cache: Path) -> Manifest:
+    is_pinned = any(each.pin for each in source.parse(sources))
 
     @activity("measuring the corpus")
     def tokens_in(epochs: float) -> int:

@@ -212,13 +212,15 @@ def test_peers_of_a_lora_run_may_have_different_data() -> None:
     assert Manifest.from_weights(BASE, rank=4).exchange.non_iid
 
 
-def test_a_run_for_three_peers_is_three_times_as_long() -> None:
+def test_a_run_for_three_peers_covers_three_files_and_makes_more_passes() -> None:
     lora_run(tiny())
     for peers in (1, 3):
         invoke(f"run new {peers}.toml --init '{BASE}' --lora 4 --data {CORPUS} --peers {peers} --home home")
     one, three = Manifest.load(Path("1.toml")), Manifest.load(Path("3.toml"))
     assert one.tokens and three.peers == 3
-    assert three.tokens == pytest.approx(3 * one.tokens, abs=one.tokens_per_step)  # Both are rounded to whole steps.
+    assert three.tokens == pytest.approx(3 * 3**0.5 * one.tokens, rel=0.01)  # The epochs are rounded.
+    assert three.exchange.equal_weights and three.exchange.max_steps_per_sweep
+    assert not (one.exchange.equal_weights or one.exchange.max_steps_per_sweep)
     invoke("run new preset.toml --model gpt-nano --peers 3 --home home")
     assert Manifest.load(Path("preset.toml")).peers == 3
 
