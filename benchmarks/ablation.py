@@ -27,7 +27,7 @@ from peer.averaging.clipping import DeltaClipper
 from peer.replica import outer_rule
 from peer.replica.replica import Replica
 from peer.simulation.config import experiment
-from peer.simulation.runner import Simulation, load_corpus
+from peer.simulation.runner import Simulation, load_corpora
 from peer.system import toml
 from peer.system.subprocesses import core_count
 
@@ -77,7 +77,7 @@ def simulate(name: str, data: Path | None, seed: int) -> tuple[float, float]:
         settings = toml.merge(settings, {"data": {"corpus": str(data.absolute())}})
     config = experiment(name, seed, settings)
     peak = 0.0
-    with Simulation(config, load_corpus(config), torch.device("cpu")) as simulation:
+    with Simulation(config, load_corpora(config), torch.device("cpu")) as simulation:
         while not simulation.over:
             simulation.advance()
             if simulation.round <= MEASURED_ROUNDS:

@@ -51,7 +51,7 @@ from peer.net.hivemind_node import save_ports
 from peer.replica.checkpoints import checkpoint
 from peer.simulation.config import SWEEP_BITS, Experiment, Grid
 from peer.simulation.network_model import Link
-from peer.simulation.runner import HELDOUT_TOKENS, Simulation, load_corpus
+from peer.simulation.runner import HELDOUT_TOKENS, Simulation, load_corpora
 from peer.system.home import Home
 from tests.wan import Line
 
@@ -209,7 +209,7 @@ def training_bits(peer: EmulatedPeer) -> float:
 def worst_loss(experiment: Experiment, peers: list[EmulatedPeer]) -> float:
     """Return the highest validation loss of the peers' final checkpoints, measured as in the simulator."""
     length = experiment.run.data.sequence_length
-    batches = list(heldout_batches(load_corpus(experiment).heldout, length, 64, HELDOUT_TOKENS // length))
+    batches = list(heldout_batches(load_corpora(experiment)[0].heldout, length, 64, HELDOUT_TOKENS // length))
     model = causal_lm.build_model(experiment.run.config, experiment.run.seed)
     comparison = HeldOutComparison(model, batches, torch.device("cpu"))
     saved = [checkpoint.load(peer.home.path, peer.events_of("start")[0]["run_id"]) for peer in peers]
@@ -219,7 +219,7 @@ def worst_loss(experiment: Experiment, peers: list[EmulatedPeer]) -> float:
 def simulate(experiment: Experiment) -> dict[str, Any]:
     """Run an experiment in the simulator, and return its row."""
     log(f"{experiment.label}: simulator")
-    with Simulation(experiment, load_corpus(experiment), torch.device("cpu")) as simulation:
+    with Simulation(experiment, load_corpora(experiment), torch.device("cpu")) as simulation:
         outcome = simulation.run(lambda _: None).outcome
     return {
         "run": f"{experiment.label}, simulated",

@@ -28,7 +28,7 @@ from peer.replica.state import State
 from peer.run.definition import OuterConfig
 from peer.run.schedule import ScheduleConfig
 from peer.simulation.config import Experiment
-from peer.simulation.runner import Simulation, load_corpus
+from peer.simulation.runner import Simulation, load_corpora
 from peer.simulation.virtual_peers import World
 from peer.statesync.blocks import UPDATE_BITS, WEIGHT_BITS, BlockLayout
 
@@ -112,7 +112,7 @@ def compare(optimizer: str, begin: int) -> list[dict[str, Any]]:
     )
     experiment = Experiment(label="join", algorithm="peerloom", peers=PEERS, run=run, evaluations=1)
     history = []
-    with Simulation(experiment, load_corpus(experiment), torch.device("cpu")) as simulation:
+    with Simulation(experiment, load_corpora(experiment), torch.device("cpu")) as simulation:
         while simulation.round < end:
             simulation.advance()
             history.append([copy_state(replica) for replica in simulation.algorithm.replicas.values()])
@@ -168,11 +168,11 @@ def assemble(layout: BlockLayout, sources: list[State]) -> State:
 
 def train_joiner(swarm: World, state: State) -> tuple[float, float]:
     """Return the validation loss of a state, and the loss after training it on an unused shard."""
-    world = World(replace(swarm.experiment, peers=PEERS + 1), swarm.corpus, swarm.links, (), swarm.device)
+    world = World(replace(swarm.experiment, peers=PEERS + 1), swarm.corpora, swarm.links, (), swarm.device)
     joiner = world.peers[PEERS]
     replica = world.build_replica(joiner)
     replica.catch_up(state)
-    batches = list(heldout_batches(world.corpus.heldout, LENGTH, HELDOUT_SEQUENCES, HELDOUT_SEQUENCES))
+    batches = list(heldout_batches(world.corpora[0].heldout, LENGTH, HELDOUT_SEQUENCES, HELDOUT_SEQUENCES))
     loss = mean_loss(joiner.model, batches, world.device)
     joiner.model.train()
     for _ in range(ROUNDS_AFTER):

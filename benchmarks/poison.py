@@ -51,7 +51,7 @@ from peer.net.wire.peer_pb2 import Offer
 from peer.replica.replica import Replica
 from peer.replica.state import Tensors
 from peer.simulation.config import experiment
-from peer.simulation.runner import Simulation, load_corpus
+from peer.simulation.runner import Simulation, load_corpora
 from peer.simulation.virtual_swarm import AuxiliaryPeer, SwarmPeer, VirtualSwarm
 from peer.system import runtime
 from peer.system.home import Home
@@ -208,7 +208,7 @@ def simulate(
     if data is not None:
         settings = toml.merge(settings, {"data": {"corpus": str(data.absolute())}})
     config = experiment(name, seed, toml.merge(settings, (attack and attack.settings) or {}))
-    with Simulation(config, load_corpus(config), torch.device("cpu")) as simulation:
+    with Simulation(config, load_corpora(config), torch.device("cpu")) as simulation:
         assert isinstance(simulation.algorithm, VirtualSwarm)
         peers = simulation.algorithm.peers
         AUXILIARIES[:] = simulation.algorithm.auxiliaries

@@ -20,6 +20,7 @@ File format:
   reference = "DiLoCo"           # compare with this run; default: the first; a run can override it
   [common]                       # defaults for every run
   model = "gpt-nano"             # or run = "manifest.toml"; also tokenizer
+  # To fine-tune, use init, lora and epochs instead. If data.corpus is a list, each peer gets its own source.
   peers = 8                      # also rounds, inner_steps, evaluations, graph, links, churn, non_iid
   config = { n_layer = 3 }       # overrides of the model's configuration
   exchange = { per_round = 4 }   # sections as in a manifest: data, inner, schedule, outer, exchange

@@ -59,6 +59,7 @@ class Simulate(Command, click.Group):
         "peer simulate",
         "peer simulate --algorithm diloco --peers 16 --rounds 40 --out diloco",
         "peer simulate --sweeps 200 --links links.toml --churn 0.05 --json",
+        "peer simulate --init my-model --lora 16 --peers 2 --data mine.jsonl --data yours.jsonl",
         "peer simulate compare grid.toml --out grid",
     ),
 )
@@ -88,11 +89,14 @@ class Simulate(Command, click.Group):
 )
 @model_option("gpt-nano", group="Training")
 @option("--run", metavar="FILE", help="Run manifest (TOML) to use instead of a preset.")
+@option("--init", metavar="FOLDER|hf:NAME", help="Fine-tune a pretrained model, with the defaults of `peer join`.")
+@option("--lora", type=int, metavar="RANK", help="Train LoRA adapters of this rank instead of all weights.")
 @option(
     "--data",
     metavar="PATH",
-    help="Training data: a file, folder or glob of .txt, .jsonl or .parquet files, optionally compressed.  [default: "
-    "set by the run]",
+    multiple=True,
+    help="Training data: a file, folder or glob of .txt, .jsonl or .parquet files, optionally compressed. Repeat it to "
+    "give each peer its own data.  [default: set by the run]",
 )
 @option(
     "--tokenizer",
@@ -101,6 +105,7 @@ class Simulate(Command, click.Group):
 )
 @inner_option
 @option("--rounds", type=int, metavar="T", help="Number of rounds.  [default: set by the run]")
+@option("--epochs", type=float, metavar="N", help="Passes over the data of a fine-tuning run. Replaces --rounds.")
 @option(
     "--inner-steps",
     type=int,
@@ -167,26 +172,31 @@ def _simulate(device: str, out: Path | None, json: bool, **flags: Any) -> None:
     with loading_torch():
         from peer.lm.device import choose_device
         from peer.simulation import config, plots, results, runner
-        from peer.simulation.runner import Simulation, load_corpus
+        from peer.simulation.runner import Simulation, load_corpora
 
     experiment = config.experiment(flags["algorithm"], flags["seed"], _table(flags))
     out = _folder(out, f"simulate-{experiment.algorithm}-{experiment.run.seed}")
     runner.check(experiment)
-    corpus = load_corpus(experiment)
-    simulation, rounds = Simulation(experiment, corpus, choose_device(device)), experiment.run.rounds
-    click.echo(f"{experiment.peers} peers, {experiment.algorithm}, {rounds} rounds; saving to '{out}'", err=True)
-    with simulation, Interrupts(_interrupted) as interrupts, Bar(Console(stderr=True), rounds) as bar:
+    corpora = load_corpora(experiment)
+    simulation = Simulation(experiment, corpora, choose_device(device))
+    run = experiment.run
+    length = f"{run.tokens:,} tokens" if run.tokens else f"{run.rounds} rounds"
+    of_rounds = "" if run.tokens else f"/{run.rounds}"
+    total = run.tokens or run.rounds
+    click.echo(f"{experiment.peers} peers, {experiment.algorithm}, {length}; saving to '{out}'", err=True)
+    with simulation, Interrupts(_interrupted) as interrupts, Bar(Console(stderr=True), total) as bar:
         result = simulation.run(
             save=lambda result: results.write(out / results.FILE, result),
             progress=lambda done, loss: bar.show(
-                done, f"round {done}/{rounds}" + ("" if loss is None else f", loss {loss:.3f}")
+                round(simulation.completed * total),
+                f"round {done}{of_rounds}" + ("" if loss is None else f", loss {loss:.3f}"),
             ),
             stop=lambda: interrupts.count > 0,
         )
     plots.draw({experiment.label: result.points}, out)
     click.echo(results.to_json(result.outcome) if json else results.measurements(result))
-    if result.outcome.rounds < rounds:
-        click.echo(f"interrupted after round {result.outcome.rounds} of {rounds}", err=True)
+    if not result.outcome.is_complete:
+        click.echo(f"interrupted after round {result.outcome.rounds} of a run with {length}", err=True)
         sys.exit(INTERRUPTED)
 
 
@@ -195,7 +205,7 @@ def _table(flags: dict[str, Any]) -> dict[str, Any]:
     from peer.simulation.config import Settings
 
     deep = {
-        "data": {"corpus": flags["data"]},
+        "data": {"corpus": flags["data"] or None},
         "inner": {"optimizer": flags["inner"]},
         "exchange": {"per_round": flags["exchanges"], "codec": flags["codec"]},
     }

@@ -20,10 +20,12 @@ See `Settings` for the other keys of a run. Paths are relative to the grid file.
 from __future__ import annotations
 
 import itertools
+import math
 import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field
@@ -31,9 +33,14 @@ from pydantic import BeforeValidator, Field
 from peer.averaging.delta import SlicedModel
 from peer.averaging.pacing import BandwidthBudget
 from peer.errors import ConfigError
+from peer.lm.daemon.config import Config, Epochs
+from peer.lm.daemon.run_data import plan_length
 from peer.lm.data import source
-from peer.lm.manifest import Manifest
-from peer.lm.models import causal_lm
+from peer.lm.definition import min_warmup_tokens
+from peer.lm.manifest import ROUND_S, Manifest
+from peer.lm.models import causal_lm, hub
+from peer.net.records.token_count import MIN_ROUNDS
+from peer.replica.state import shapes_of
 from peer.simulation.network_model import Links
 from peer.system import toml
 
@@ -96,7 +103,9 @@ class Experiment:
             the default codec. This sets the upload bandwidth of all peers for which `links` specifies none. Only the
             weights then use bandwidth, because all other messages are negligible for a model of a realistic size.
         churn: Probability that a peer leaves in each round, or the path of a churn trace file.
-        non_iid: Whether each peer trains on its own contiguous part of the corpus.
+        non_iid: Whether each peer trains on its own contiguous part of the corpus. If the corpus has several sources,
+            they are always dealt out to the peers instead (see `sources_of`).
+        init: The pretrained model, as a folder or hf:OWNER/NAME. If None, the weights are initialized from the seed.
         evaluations: Number of times that the validation loss is measured during training.
     """
 
@@ -111,6 +120,7 @@ class Experiment:
     churn: str | None = None
     non_iid: bool = False
     evaluations: int = 10
+    init: Path | None = None
 
     def __post_init__(self) -> None:
         if not 1 <= self.peers <= MAX_PEERS:
@@ -121,6 +131,13 @@ class Experiment:
             raise ConfigError(f"sweeps only applies to peerloom; the round length sets it for {self.algorithm}")
         if not 1 <= self.evaluations <= self.run.rounds:
             raise ConfigError(f"evaluations must be between 1 and {self.run.rounds}, but got {self.evaluations}")
+        if self.non_iid and len(self.run.data.corpus) > 1:
+            raise ConfigError("non_iid splits a single source; remove it, because each peer already has its own")
+
+    def sources_of(self, peer: int) -> range:
+        """Return the indices of a peer's data sources. They are dealt out in turn, so a single peer has all of them."""
+        sources = len(self.run.data.corpus)
+        return range(peer % sources, sources, self.peers)
 
     def load_links(self) -> Links:
         """Return the bandwidth and speed of each peer.
@@ -128,7 +145,7 @@ class Experiment:
         Raises:
             ConfigError: If the links file cannot be read or its contents are invalid.
         """
-        links = Links.load(self.links, self.peers) if self.links else Links.ideal(self.peers)
+        links = _load_links(self.links, self.peers)
         if self.sweeps is None:
             return links
         bits_per_s = self.sweeps * self.sweep_bits / (self.run.rounds * self.round_s(links))
@@ -137,8 +154,7 @@ class Experiment:
     @property
     def sweep_bits(self) -> float:
         """The upload that counts as one sweep. For "peerloom", it includes the scales that the default codec sends."""
-        shapes = {name: each.shape for name, each in causal_lm.build_on_meta(self.run.config).named_parameters()}
-        model = SlicedModel(shapes, "modulo")
+        model = SlicedModel(shapes_of(causal_lm.trained_parameters(self.run.build_on_meta())), "modulo")
         if self.algorithm == "peerloom":
             return 8 * model.slice_bytes * model.count
         return SWEEP_BITS * sum(model.sizes.values())
@@ -160,6 +176,9 @@ class Settings:
     As an alternative to `model`, `run` can be set to the path of a manifest file. `config` overrides the model's
     configuration. Each of the other tables overrides the manifest section of the same name. For a synchronous
     algorithm, `outer` contains the fields of `SynchronousConfig` instead. See `Experiment` for the remaining keys.
+
+    `init`, `lora` and `epochs` define a fine-tuning run as the options of `peer join` do. Its organizer has the data of
+    the first peer. If the peers' data differs, the organizer also passes --peers.
     """
 
     __pydantic_config__ = toml.CHECKED
@@ -177,6 +196,9 @@ class Settings:
     evaluations: int | None = None
     model: str | None = None
     run: Path | None = None
+    init: Path | None = None
+    lora: Annotated[int, Field(ge=1, le=1024)] | None = None
+    epochs: Epochs | None = None
     tokenizer: str | None = None
     config: dict[str, Any] = field(default_factory=dict)
     data: dict[str, Any] = field(default_factory=dict)
@@ -197,6 +219,13 @@ def experiment(label: str, seed: int | None, table: Mapping[str, Any], base: Pat
     settings = toml.validate(Settings, dict(table))
     if settings.algorithm not in ALGORITHMS:
         raise ConfigError(f"unknown algorithm '{settings.algorithm}'; choose from {', '.join(ALGORITHMS)}")
+    if isinstance(settings.links, Path):
+        settings = replace(settings, links=base.absolute() / settings.links)
+    if settings.init and not hub.is_on_hub(settings.init):
+        settings = replace(settings, init=base.absolute() / settings.init.expanduser())
+    if isinstance(corpus := toml.as_tuple(settings.data.get("corpus")), tuple | list):
+        sources = [source.absolute(each, base) if isinstance(each, str) else each for each in corpus]
+        settings = replace(settings, data=settings.data | {"corpus": sources})
     run = _manifest(settings, base, seed)
     return Experiment(
         label=label,
@@ -205,11 +234,12 @@ def experiment(label: str, seed: int | None, table: Mapping[str, Any], base: Pat
         run=run,
         outer=_synchronous_config(settings),
         graph=settings.graph,
-        links=base.absolute() / settings.links if isinstance(settings.links, Path) else settings.links,
+        links=settings.links,
         sweeps=settings.sweeps,
         churn=None if settings.churn is None else _churn(settings.churn, base),
         non_iid=settings.non_iid,
         evaluations=min(EVALUATIONS, run.rounds) if settings.evaluations is None else settings.evaluations,
+        init=settings.init,
     )
 
 
@@ -235,18 +265,14 @@ def _manifest(settings: Settings, base: Path, seed: int | None) -> Manifest:
 
     The warm-up and decay phases of the learning rate schedule are scaled in proportion to `rounds`.
     """
-    if settings.run is not None and settings.model is not None:
-        raise ConfigError("model and run are mutually exclusive; remove one of them")
-    table: dict[str, Any] = {"model": settings.model or "gpt-nano"}
-    if settings.run is not None:
-        table = toml.parse(Manifest.load(base / settings.run).to_toml())
+    table = _original_table(settings, base)
     original = Manifest.of(table, base)
-    if settings.run is None:
+    if not (settings.run or settings.init):
         table["data"] = asdict(original.with_bundled_text().data)
-    if original.is_pretrained:
-        raise ConfigError(
-            "the simulator initializes the weights from the seed; use a manifest without pretrained weights"
-        )
+    if original.is_pretrained and not settings.init:
+        raise ConfigError("the run starts from pretrained weights; specify them with init")
+    if settings.init and not original.is_pretrained:
+        raise ConfigError("init conflicts with the manifest, which starts from random weights; remove one of them")
     if unknown := settings.config.keys() - original.config.keys():
         near = toml.nearest(min(unknown), original.config)
         raise ConfigError(f"the model's configuration has no key '{min(unknown)}'; did you mean '{near}'?")
@@ -263,13 +289,68 @@ def _manifest(settings: Settings, base: Path, seed: int | None) -> Manifest:
         "outer": settings.outer if settings.algorithm == "peerloom" else None,
         "exchange": settings.exchange,
     }
-    if isinstance(corpus := settings.data.get("corpus"), str):
-        changes["data"] = {**settings.data, "corpus": source.absolute(corpus, base)}
     table = toml.merge(table, {key: value for key, value in changes.items() if value is not None})
     if (settings.inner_steps is None) != (settings.round_seconds is None):
         table.pop("inner_steps" if settings.inner_steps is None else "round_seconds", None)
     run = Manifest.of(table, base, settings.config)
-    return replace(run, shards=max(run.shards, settings.peers), tokens=None)
+    return replace(
+        run, shards=max(run.shards, settings.peers), tokens=run.tokens if settings.init and not settings.run else None
+    )
+
+
+def _original_table(settings: Settings, base: Path) -> dict[str, Any]:
+    """Return the manifest to which the other settings are applied."""
+    if settings.run and (settings.model or settings.lora or settings.epochs):
+        raise ConfigError("run is mutually exclusive with model, lora and epochs; set them in the manifest")
+    if settings.run:
+        return toml.parse(Manifest.load(base / settings.run).to_toml())
+    if settings.init:
+        return toml.parse(_fine_tuning_run(settings, settings.init).to_toml())
+    if settings.lora or settings.epochs:
+        raise ConfigError("lora and epochs apply to a pretrained model; add init, as a folder or hf:OWNER/NAME")
+    return {"model": settings.model or "gpt-nano"}
+
+
+def _fine_tuning_run(settings: Settings, init: Path) -> Manifest:
+    """Return the run that `peer join` would create. It keeps its token budget unless the settings need a duration."""
+    if not (sources := settings.data.get("corpus")):
+        raise ConfigError("init needs data to fine-tune on; add --data FILE, or data.corpus in a grid")
+    if settings.epochs and settings.rounds:
+        raise ConfigError("specify either rounds or epochs")
+    own = tuple(sources[:: max(1, settings.peers)])
+    peers = max(1, min(settings.peers, len(sources)))
+    config = Config(data=own, lora=settings.lora, epochs=settings.epochs, peers=peers)
+    run = Manifest.from_weights(init, settings.model or "", settings.lora, serve_base=False).with_corpus(own)
+    sizes = {key: settings.data[key] for key in settings.data.keys() & {"batch", "sequence_length"}}
+    with TemporaryDirectory(prefix="peer-simulate-") as cache:
+        if sizes:  # As with a manifest file, the given sizes are not fitted to the data.
+            run = replace(run, data=replace(run.data, **sizes)).check()
+        run = plan_length(config, run, own, Path(cache), fit=not sizes)
+    run = replace(run, peers=None, epochs=None)
+    has_length = settings.rounds or settings.inner_steps or settings.round_seconds
+    has_budget = (
+        run.tokens and settings.algorithm == "peerloom" and not (has_length or settings.sweeps or settings.churn)
+    )
+    return run if has_budget else _in_rounds(run, settings)
+
+
+def _in_rounds(run: Manifest, settings: Settings) -> Manifest:
+    """Replace a run's token budget by the rounds in which the peers would spend it, unless the settings have rounds."""
+    links = _load_links(settings.links, settings.peers)
+    tokens_per_s = run.tokens_per_step * sum(1 / each.step_s for each in links.peers)
+    seconds = (run.tokens or math.inf) / tokens_per_s
+    default_round_s = min(run.round_seconds or ROUND_S, seconds / MIN_ROUNDS)
+    round_s = settings.round_seconds or links.round_s(settings.inner_steps or 0) or max(0.1, default_round_s)
+    rounds = settings.rounds or (max(1, round(seconds / round_s)) if run.tokens else run.rounds)
+    tokens = math.ceil(rounds * round_s * tokens_per_s)
+    schedule = run.schedule.stretched(rounds / run.rounds)
+    warmup = max(schedule.warmup_rounds, rounds * min_warmup_tokens(run.tokens_per_step, tokens) / tokens)
+    run = replace(run, rounds=rounds, round_seconds=round_s, inner_steps=None, tokens=None)
+    return replace(run, schedule=replace(schedule, warmup_rounds=warmup))
+
+
+def _load_links(links: Path | dict[str, Any] | None, peers: int) -> Links:
+    return Links.load(links, peers) if links else Links.ideal(peers)
 
 
 def _churn(value: str, base: Path) -> str:

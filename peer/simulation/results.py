@@ -36,6 +36,7 @@ class Point:
         heldout_average: Validation loss of the peers' averaged weights.
         heldout_peers: Validation loss of each peer.
         divergence: RMS distance of the peers' weights from their mean, relative to the norm of the mean.
+        heldout_sources: Validation loss of the averaged weights on each data source, if there are several.
     """
 
     round: int
@@ -45,6 +46,7 @@ class Point:
     heldout_average: Number
     heldout_peers: tuple[Number, ...]
     divergence: Number
+    heldout_sources: tuple[Number, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -59,6 +61,7 @@ class Outcome:
         sweeps: Mean upload per peer, in units of `peer.simulation.config.Experiment.sweep_bits`.
         max_speedup: The peers' total speed in units of the fastest one.
         forecast: The speed-up that `peer.run.forecast` predicts, or None if it does not apply.
+        is_complete: Whether the run has reached its end.
     """
 
     algorithm: str
@@ -74,6 +77,7 @@ class Outcome:
     sweeps: float
     max_speedup: float
     forecast: float | None
+    is_complete: bool
 
 
 @dataclass(frozen=True)
@@ -283,7 +287,10 @@ def measurements(result: Result) -> str:
         for point in result.points
     ]
     sent = share(result.outcome.bytes_per_round / result.model_bytes).replace("×", "copies")
-    return _markdown([headings, *cells]) + f"\nEach peer sent {sent} of the model (in float32) per round."
+    text = _markdown([headings, *cells]) + f"\nEach peer sent {sent} of the model (in float32) per round."
+    pairs = zip(result.points[0].heldout_sources, result.points[-1].heldout_sources, strict=True)
+    changes = [f"\n  {at}: from {first:.3f} to {last:.3f}" for at, (first, last) in enumerate(pairs, 1)]
+    return text + ("\nValidation loss on each data source:" + "".join(changes) if changes else "")
 
 
 def _markdown(lines: Sequence[Sequence[str]]) -> str:

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import asdict, dataclass, replace
+from itertools import chain
 from pathlib import Path
 from statistics import fmean
 from typing import Self
@@ -21,11 +22,10 @@ import torch
 from peer.averaging.pacing import BandwidthBudget
 from peer.errors import ConfigError, PeerError
 from peer.lm.data import token_files
-from peer.lm.data.sampler import heldout_batches
 from peer.lm.data.source import find_files
 from peer.lm.data.token_files import Corpus
 from peer.lm.models import causal_lm
-from peer.lm.training.evaluation import HeldOutComparison
+from peer.lm.training.evaluation import HeldOutComparison, mean_loss
 from peer.run.forecast import Machine, estimate_speedup, with_auxiliary
 from peer.simulation import network_model, results
 from peer.simulation.config import Experiment, Grid, folder_name
@@ -39,28 +39,34 @@ HELDOUT_TOKENS = 32768
 """Number of validation tokens used to compute the reported losses."""
 
 
-def load_corpus(experiment: Experiment, cache: Path | None = None) -> Corpus:
-    """Load an experiment's training data, and optionally cache its tokens in a folder."""
-    return token_files.load_corpus(experiment.run.data.text, experiment.run.load_tokenizer(), cache)
+def load_corpora(experiment: Experiment, cache: Path | None = None) -> list[Corpus]:
+    """Load each of an experiment's data sources, and optionally cache their tokens in a folder."""
+    run = experiment.run
+    tokenizer = run.load_tokenizer()
+    return [
+        token_files.load_corpus(each, tokenizer, cache, length=run.data.sequence_length) for each in run.data.corpus
+    ]
 
 
 class Simulation:
     """A simulation in progress. Use it as a context manager, which stops the remaining peers on exit."""
 
-    def __init__(self, experiment: Experiment, corpus: Corpus, device: torch.device) -> None:
+    def __init__(self, experiment: Experiment, corpora: Sequence[Corpus], device: torch.device) -> None:
         run = experiment.run
         self.experiment = experiment
         self.round = 0
         links = experiment.load_links()
         round_s = experiment.round_s(links)
-        changes = network_model.churn(experiment.churn or "0", experiment.peers, round_s, run.rounds, run.seed)
-        self.world = World(experiment, corpus, links, changes, device)
+        churn = experiment.churn
+        changes = network_model.churn(churn, experiment.peers, round_s, run.rounds, run.seed) if churn else ()
+        self.world = World(experiment, corpora, links, changes, device)
         self._train_loss: float | None = None
         self._seconds = 0.0
         self._sent_bytes = 0.0
         self._sweep_bits = experiment.sweep_bits
-        length, batch = run.data.sequence_length, max(1, CHUNK_TOKENS // run.data.sequence_length)
-        self._heldout = list(heldout_batches(corpus.heldout, length, batch, HELDOUT_TOKENS // length))
+        batch = max(1, CHUNK_TOKENS // run.data.sequence_length)
+        max_tokens = HELDOUT_TOKENS // len(corpora)
+        self._heldout = [self.world.heldout_batches([at], batch, max_tokens) for at in range(len(corpora))]
         self.algorithm = VirtualSwarm(self.world) if experiment.algorithm == "peerloom" else Synchronous(self.world)
 
     def __enter__(self) -> Self:
@@ -70,9 +76,16 @@ class Simulation:
         self.algorithm.close()
 
     @property
+    def completed(self) -> float:
+        """The fraction of the run that has been simulated, by rounds or by its token budget."""
+        run = self.experiment.run
+        tokens = max((each.state.tokens for each in self.algorithm.replicas.values()), default=0)
+        return min(1.0, max(self.round / run.rounds, tokens / (run.tokens or math.inf)))
+
+    @property
     def over(self) -> bool:
-        """Whether all rounds have been simulated."""
-        return self.round >= self.experiment.run.rounds
+        """Whether the whole run has been simulated."""
+        return self.completed == 1
 
     def run(
         self,
@@ -95,9 +108,10 @@ class Simulation:
             save(result)
             if self.over or stop():
                 return result
+            evaluations = self._due_evaluations
             while True:
                 progress(self.round + 1, self.advance())
-                if self._is_due() or stop():
+                if self._due_evaluations > evaluations or stop():
                     break
 
     def advance(self) -> float | None:
@@ -113,9 +127,10 @@ class Simulation:
     def measure(self) -> Point:
         """Measure the divergence and the validation losses of the averaged model and each online peer."""
         world, model = self.world, self.world.model
-        survey = HeldOutComparison(model, self._heldout, world.device)
+        survey = HeldOutComparison(model, list(chain(*self._heldout)), world.device)
         losses = tuple(survey.add(world.peers[index].weights, weight) for index, weight in self._weigh_peers().items())
         average = survey.average()
+        sources = tuple(mean_loss(model, each, world.device) for each in self._heldout) if self._heldout[1:] else ()
         model.train()
         return Point(
             round=self.round,
@@ -124,6 +139,7 @@ class Simulation:
             train_loss=self._train_loss,
             heldout_average=average,
             heldout_peers=losses,
+            heldout_sources=sources,
             divergence=survey.spread.divergence or 0.0,
         )
 
@@ -135,10 +151,10 @@ class Simulation:
         replicas = {index: replica for index, replica in self.algorithm.replicas.items() if index in equal}
         return self.algorithm.inspect(lambda: {index: each.work_weight for index, each in replicas.items()}) or equal
 
-    def _is_due(self) -> bool:
-        """Return whether to evaluate after this round. The last round is always evaluated."""
-        rounds, times = self.experiment.run.rounds, self.experiment.evaluations
-        return self.round * times // rounds > (self.round - 1) * times // rounds
+    @property
+    def _due_evaluations(self) -> int:
+        """The number of evaluations after the initial one that are due by now. The last one is due at the end."""
+        return math.floor(self.completed * self.experiment.evaluations + 1e-9)
 
     def _outcome(self, last: Point) -> Outcome:
         peers = self.world.peers
@@ -157,6 +173,7 @@ class Simulation:
             sweeps=8 * last.bytes / self._sweep_bits,
             max_speedup=sum(speeds) / max(speeds),
             forecast=self._forecast(last.seconds),
+            is_complete=self.over,
         )
 
     def _forecast(self, seconds: float) -> float | None:
@@ -176,11 +193,12 @@ class Simulation:
 def check(experiment: Experiment) -> None:
     """Raise `ConfigError` for configuration errors that can be detected without training."""
     run = experiment.run
-    find_files(run.data.text)
+    for each in run.data.corpus:
+        find_files(each)
     experiment.load_links()
     network_model.churn(experiment.churn or "0", experiment.peers, 1.0, 1, 0)
     causal_lm.check_tokenizer_fits(run.config, run.load_tokenizer().vocabulary_size, run.data.sequence_length)
-    causal_lm.build_on_meta(run.config)
+    run.build_on_meta()
 
 
 def check_grid(grid: Grid) -> None:
@@ -202,7 +220,7 @@ class Job:
     def result(self) -> Result | None:
         """Return the results, or None if the simulation is incomplete."""
         result = results.read(self.file) if self.file.exists() else None
-        return result if result is not None and result.outcome.rounds == self.experiment.run.rounds else None
+        return result if result is not None and result.outcome.is_complete else None
 
 
 def plan(experiments: Iterable[Experiment], folder: Path, device: torch.device) -> list[Job]:
@@ -214,10 +232,10 @@ def plan(experiments: Iterable[Experiment], folder: Path, device: torch.device) 
     corpora = {token_files.BUILT_IN: token_files.BUILT_IN}
     jobs = []
     for experiment in experiments:
-        run, source = experiment.run, experiment.run.data.text
-        if source not in corpora:
-            corpora[source] = token_files.fingerprint(find_files(source))
-        definition = json.loads(replace(run, data=replace(run.data, corpus=(corpora[source],))).canonical())
+        run = experiment.run
+        corpora |= {each: token_files.fingerprint(find_files(each)) for each in {*run.data.corpus} - corpora.keys()}
+        data = replace(run.data, corpus=tuple(corpora[each] for each in run.data.corpus))
+        definition = json.loads(replace(run, data=data).canonical())
         if experiment.algorithm != "peerloom":
             definition |= {"outer": experiment.outer and asdict(experiment.outer), "exchange": None}
         values = [
@@ -251,10 +269,10 @@ def simulate(
     Returns:
         An error message for each failed job.
     """
-    corpora = {(job.experiment.run.data.text, job.experiment.run.tokenizer): job.experiment for job in jobs}
+    corpora = {(job.experiment.run.data.corpus, job.experiment.run.tokenizer): job.experiment for job in jobs}
     for experiment in corpora.values():
         # Tokenize each corpus in advance, so that the workers do not all tokenize it at the same time.
-        load_corpus(experiment, tokens)
+        load_corpora(experiment, tokens)
     failures = []
     with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), _prepare_worker) as pool:
         futures = {pool.submit(_simulate, job, tokens, device): job.experiment for job in jobs}
@@ -273,7 +291,7 @@ def simulate(
 
 
 def _simulate(job: Job, tokens: Path, device: torch.device) -> None:
-    with Simulation(job.experiment, load_corpus(job.experiment, tokens), device) as simulation:
+    with Simulation(job.experiment, load_corpora(job.experiment, tokens), device) as simulation:
         simulation.run(lambda result: results.write(job.file, result))
 
 

@@ -25,7 +25,6 @@ from typing import TypeVar
 from peer.auxiliary import mix
 from peer.averaging.averager import Averager
 from peer.events import EventRecord
-from peer.lm.data.sampler import heldout_batches
 from peer.lm.training.evaluation import mean_loss
 from peer.net.identity import Identity
 from peer.net.memory_network import Connection, MemoryHub, MemoryNetwork
@@ -273,7 +272,7 @@ class SwarmPeer(_Machine):
         super().__init__(simulation, world.random.randbytes(16).hex(), link, home)
         self.index = index
         self.local = world.peers[index]
-        self.eval_fn: EvalFn | None = _ValidationLoss(world, self.local)
+        self.eval_fn: EvalFn | None = _ValidationLoss(world, index)
         self.start_hooks: list[Callable[[], None]] = []
         self.event_hooks.append(simulation.record_event)
         self._simulation = simulation
@@ -318,7 +317,8 @@ class SwarmPeer(_Machine):
         local = self.local
         copy_tensors(local.weights, self._simulation.world.initial_weights)
         with swarm:
-            optimizer = Optimizer(swarm, local.model, run.inner.build(local.parameters, run.seed), eval_fn=self.eval_fn)
+            inner = run.inner.build(local.parameters, run.seed)
+            optimizer = Optimizer(swarm, local.model, inner, eval_fn=self.eval_fn, share_frozen=not run.lora)
             self._joined = swarm, optimizer
             self._limit_overhead()
             for hook in self.start_hooks:
@@ -339,15 +339,14 @@ class SwarmPeer(_Machine):
 
 
 class _ValidationLoss:
-    """An ``eval_fn`` whose validation set is the same for all peers."""
+    """An ``eval_fn`` whose validation set is the same for all peers that have the same sources."""
 
-    dataset = "shared"
-
-    def __init__(self, world: World, peer: VirtualPeer) -> None:
-        length = world.run.data.sequence_length
-        count = math.ceil(VALIDATION_TOKENS / length)
-        self._batches = list(heldout_batches(world.corpus.heldout, length, count, count))
-        self._model = peer.model
+    def __init__(self, world: World, index: int) -> None:
+        sources = world.experiment.sources_of(index)
+        count = math.ceil(VALIDATION_TOKENS / world.run.data.sequence_length)
+        self.dataset = f"source {sources[0]}"
+        self._batches = world.heldout_batches(sources, count, VALIDATION_TOKENS)
+        self._model = world.peers[index].model
         self._device = world.device
 
     def __call__(self) -> float:

@@ -118,7 +118,7 @@ def test_an_interrupt_ends_the_simulation_after_the_round_and_keeps_its_results(
     assert outcome.rounds < 1000000
     record = json.loads((tmp_path / "out.txt").read_text())
     assert record["rounds"] == outcome.rounds
-    assert f"interrupted after round {outcome.rounds} of 1000000" in processes.log("simulate")
+    assert f"interrupted after round {outcome.rounds} of a run with 1000000 rounds" in processes.log("simulate")
     assert (tmp_path / "it" / CHARTS[0].file).exists()
 
 

@@ -113,7 +113,7 @@ def test_data_parallel_training_equals_one_peer_with_a_large_batch() -> None:
 
 def test_non_iid_peers_read_disjoint_parts() -> None:
     corpus = replace(CORPUS, train=np.repeat(np.arange(PEERS, dtype=np.uint16), 4000))
-    world = World(make_experiment("peerloom", non_iid=True), corpus, Links.ideal(PEERS), (), CPU)
+    world = World(make_experiment("peerloom", non_iid=True), [corpus], Links.ideal(PEERS), (), CPU)
     assert [set(peer.read_batch().flatten().tolist()) for peer in world.peers] == [{0}, {1}, {2}, {3}]
 
 

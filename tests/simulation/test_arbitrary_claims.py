@@ -152,7 +152,7 @@ def train(lies: Lies, noise: float) -> Outcome:
     run = replace(run, tokens=((HONEST + 1) * STEPS - int(JOIN_S)) * run.tokens_per_step)
     experiment = Experiment(label="test", algorithm="peerloom", peers=HONEST + 1, run=run, evaluations=1)
     changes = (Change(0.0, JOINER, present=False), Change(JOIN_S, JOINER, present=True))
-    world = World(experiment, Corpus(text[2048:], text[:2048]), Links.ideal(HONEST + 1), changes, CPU)
+    world = World(experiment, [Corpus(text[2048:], text[:2048])], Links.ideal(HONEST + 1), changes, CPU)
     generator = torch.Generator().manual_seed(0)
     round_ends_s: list[float] = []
 
@@ -171,7 +171,7 @@ def train(lies: Lies, noise: float) -> Outcome:
         for peer in honest:
             peer.event_hooks.append(record_round)
         swarm.finish()
-    batches = list(heldout_batches(world.corpus.heldout, 16, 64, 64))
+    batches = list(heldout_batches(world.corpora[0].heldout, 16, 64, 64))
     models = [copied(peer.weights) for peer in world.peers]
     losses = [mean_loss(load_weights(world.model, each), batches, CPU) for each in models]
     distances = [[relative_distance(one, other) for other in models] for one in models]

@@ -30,7 +30,7 @@ def test_an_unusual_honest_peer_is_neither_banned_nor_left_out(case: str, make_s
     link = {"slow": Link(step_s=8), "thin connection": Link(up_mbit=0.005)}.get(case, Link())
     absence = (Change(6 * ROUND_S, 0, present=False), Change(9 * ROUND_S, 0, present=True))
     links = Links(tuple(replace(each, latency_s=0.025) for each in (link, *[Link()] * (PEERS - 1))))
-    world = World(experiment, Corpus(text[2048:], text[:2048]), links, absence if case == "returning" else (), CPU)
+    world = World(experiment, [Corpus(text[2048:], text[:2048])], links, absence if case == "returning" else (), CPU)
     if "other data" in case:
         read_batch = world.peers[0].read_batch
         world.peers[0].read_batch = lambda: read_batch().flip(1)  # type: ignore[method-assign]

@@ -30,7 +30,7 @@ from peer.simulation.results import (
     write,
 )
 
-OUTCOME = Outcome("peerloom", 2, 10, 2.0, (2.0, 2.5), 0.01, 1000.0, 60.0, 800, 4000, 40.0, 2.0, 1.5)
+OUTCOME = Outcome("peerloom", 2, 10, 2.0, (2.0, 2.5), 0.01, 1000.0, 60.0, 800, 4000, 40.0, 2.0, 1.5, True)
 POINTS = tuple(Point(number, 20.0 * number, 0.0, None, 5.0 - number, (1.0,), 0.0) for number in range(1, 4))  # 4, 3, 2
 RESULT = Result({"peers": 2, "nested": {"a": None}}, 8000, POINTS, OUTCOME)
 
@@ -122,7 +122,10 @@ def test_speedup_interpolates_between_the_best_baselines_of_the_same_model() -> 
     def run(peers: int, seconds: float, loss: float, model_bytes: int = 8) -> dict[int, Result]:
         return {
             0: Result(
-                {}, model_bytes, (), Outcome("ddp", peers, 1, loss, (loss,), 0.0, 0.0, seconds, 0, 0, 0.0, 1, None)
+                {},
+                model_bytes,
+                (),
+                Outcome("ddp", peers, 1, loss, (loss,), 0.0, 0.0, seconds, 0, 0, 0.0, 1, None, True),
             )
         }
 

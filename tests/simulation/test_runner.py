@@ -23,14 +23,14 @@ from tests.simulation.tiny_world import CORPUS, CPU, make_experiment, weights
 
 @contextmanager
 def finished(experiment: Experiment) -> Iterator[Simulation]:
-    with Simulation(experiment, CORPUS, CPU) as simulation:
+    with Simulation(experiment, [CORPUS], CPU) as simulation:
         while not simulation.over:
             simulation.advance()
         yield simulation
 
 
 def outcome_of(experiment: Experiment) -> Outcome:
-    with Simulation(experiment, CORPUS, CPU) as simulation:
+    with Simulation(experiment, [CORPUS], CPU) as simulation:
         return simulation.run(lambda _: None).outcome
 
 
@@ -41,7 +41,7 @@ def test_every_algorithm_trains(algorithm: str) -> None:
     experiment = make_experiment(algorithm, exchanges=2, outer=outer)
     run = replace(experiment.run, rounds=6, inner=replace(experiment.run.inner, lr=1e-2))
     corpus = Corpus(np.tile(np.arange(16, dtype=np.uint16), 900), CORPUS.train[:100])
-    with Simulation(replace(experiment, run=run), corpus, CPU) as simulation:
+    with Simulation(replace(experiment, run=run), [corpus], CPU) as simulation:
         losses = [simulation.advance() for _ in range(6)]
     assert losses[0] is not None and losses[-1] is not None
     assert losses[-1] < 0.8 * losses[0] < np.log(257)  # the text repeats 16 of 257 symbols
@@ -49,7 +49,7 @@ def test_every_algorithm_trains(algorithm: str) -> None:
 
 def test_measurements_match_measure_losses() -> None:
     experiment = make_experiment("peerloom")
-    with Simulation(experiment, CORPUS, CPU) as simulation:
+    with Simulation(experiment, [CORPUS], CPU) as simulation:
         simulation.advance()
         point = simulation.measure()
         truth = measure_losses(experiment.run, CORPUS.heldout, weights(simulation.world))
@@ -68,7 +68,7 @@ def test_the_time_and_the_traffic_of_the_final_averaging_are_not_counted() -> No
 
 def test_a_simulation_replays_exactly_whether_or_not_it_is_measured() -> None:
     experiment = make_experiment("peerloom", 4, "modulo", peers=2)
-    with Simulation(experiment, CORPUS, CPU) as measured, Simulation(experiment, CORPUS, CPU) as unmeasured:
+    with Simulation(experiment, [CORPUS], CPU) as measured, Simulation(experiment, [CORPUS], CPU) as unmeasured:
         for _ in range(2):
             measured.advance()
             measured.measure()
@@ -78,21 +78,21 @@ def test_a_simulation_replays_exactly_whether_or_not_it_is_measured() -> None:
 
 
 def test_sweeps_are_the_upload_of_the_run_in_units_of_two_and_a_half_bits_per_parameter() -> None:
-    with Simulation(make_experiment("diloco"), CORPUS, CPU) as simulation:
+    with Simulation(make_experiment("diloco"), [CORPUS], CPU) as simulation:
         outcome = simulation.run(lambda _: None).outcome
     assert outcome.tokens == 4 * 4 * 3 * 64  # peers, rounds, steps, tokens per step
     assert outcome.sweeps == pytest.approx(4 * 1.5 * 32 / 2.5)  # rounds, copies per all-reduce, bits
 
 
 def test_adamws_state_is_two_moments_of_the_model_and_its_counters() -> None:
-    with Simulation(make_experiment("peerloom", 0, peers=2), CORPUS, CPU) as simulation:
+    with Simulation(make_experiment("peerloom", 0, peers=2), [CORPUS], CPU) as simulation:
         outcome = simulation.run(lambda _: None).outcome
     world = simulation.world
     assert outcome.optimizer_bytes == 2 * world.model_bytes + 4 * len(world.initial_weights)
 
 
 def test_diverged_peer_recovers_without_affecting_other_peers() -> None:
-    with Simulation(make_experiment("peerloom", codec="modulo", exchanges=2), CORPUS, CPU) as simulation:
+    with Simulation(make_experiment("peerloom", codec="modulo", exchanges=2), [CORPUS], CPU) as simulation:
         simulation.advance()
         simulation.world.peers[1].weights["transformer.wte.weight"].detach().fill_(float("nan"))
         for _ in range(2):
@@ -133,7 +133,9 @@ def folder(tmp_path: Path) -> Path:
 def test_only_a_complete_simulation_counts_as_done(folder: Path, rounds: int) -> None:
     found = job(folder)
     assert found.result() is None
-    outcome = Outcome("peerloom", 8, rounds, 2.0, (2.0,), 0.0, 10.0, 1.0, 0, 100, 1.0, 8.0, None)
+    outcome = Outcome(
+        "peerloom", 8, rounds, 2.0, (2.0,), 0.0, 10.0, 1.0, 0, 100, 1.0, 8.0, None, is_complete=rounds == 2
+    )
     result = Result({}, 100, (Point(rounds, 1.0, 10.0, 2.0, 2.0, (2.0,), 0.0),), outcome)
     results.write(found.file, result)
     assert job(folder).result() == (result if rounds == 2 else None)
@@ -163,6 +165,6 @@ def test_peers_upload_the_requested_sweeps(sweeps: float) -> None:
     experiment = make_experiment("peerloom", 64, "modulo", peers=3, sweeps=sweeps)
     config = experiment.run.config | {"n_embd": 64}  # large enough for slices of similar sizes
     run = replace(experiment.run, config=config, rounds=9, inner_steps=20)  # A delta holds its slices for a step.
-    with Simulation(replace(experiment, run=run), CORPUS, CPU) as simulation:
+    with Simulation(replace(experiment, run=run), [CORPUS], CPU) as simulation:
         outcome = simulation.run(lambda _: None, stop=lambda: simulation.round == 8).outcome
     assert outcome.sweeps == pytest.approx(8 / 9 * sweeps, rel=0.1)

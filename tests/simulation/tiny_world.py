@@ -47,7 +47,7 @@ def make_experiment(
 
 
 def make_world(experiment: Experiment, links: Links | None = None, changes: tuple[Change, ...] = ()) -> World:
-    return World(experiment, CORPUS, links or Links.ideal(experiment.peers), changes, CPU)
+    return World(experiment, [CORPUS], links or Links.ideal(experiment.peers), changes, CPU)
 
 
 def copied(tensors: Tensors) -> Tensors:

@@ -1,0 +1,154 @@
+"""Simulated fine-tuning: a pretrained model, adapters, and peers with data of their own."""
+
+from __future__ import annotations
+
+import json
+import random
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+
+from benchmarks.facts import turns, write_chats
+from peer.errors import ConfigError
+from peer.lm.models.packing import token_ids
+from peer.replica.state import size_of
+from peer.simulation import results
+from peer.simulation.config import Experiment, experiment
+from peer.simulation.network_model import Change, Link, Links
+from peer.simulation.runner import Simulation, load_corpora
+from tests.lm.families import FAMILIES
+from tests.simulation.simulate_command import TEXT, simulate
+from tests.simulation.tiny_world import CPU, MakeSwarm, make_experiment, make_world, timed
+
+MARKS = "@$^"
+"""Each friend's answers consist of one of these characters, which occur nowhere else."""
+
+FILES = [f"{at}.jsonl" for at in range(len(MARKS))]
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("fine-tuning")
+    FAMILIES["gemma3_text"].save(folder / "base")
+    (folder / "text.txt").write_text(TEXT)
+    draw = random.Random(0)
+    for name, mark in zip(FILES, MARKS, strict=True):
+        write_chats(folder / name, (turns(f"{mark} {draw.random():.4f}", 8 * mark) for _ in range(30)))
+    return folder
+
+
+def make(folder: Path, **table: Any) -> Experiment:
+    return experiment("test", 0, {"init": "base", "data": {"corpus": FILES}} | table, folder)
+
+
+@pytest.mark.parametrize("lora", [None, 4])
+def test_peers_start_from_the_pretrained_model_and_exchange_only_what_they_train(
+    folder: Path, lora: int | None
+) -> None:
+    found = make(folder, lora=lora, peers=2, data={"corpus": "text.txt"})
+    base = AutoModelForCausalLM.from_pretrained(folder / "base", dtype=torch.float32)
+    with Simulation(found, load_corpora(found), CPU) as simulation:
+        inputs = torch.arange(20)[None]
+        for peer in simulation.world.peers:
+            torch.testing.assert_close(peer.model(inputs).logits, base(inputs).logits)
+    layers = [each for each in base.base_model.modules() if isinstance(each, torch.nn.Linear)]
+    adapters = sum(4 * (lora or 0) * (each.in_features + each.out_features) for each in layers)
+    assert simulation.world.model_bytes == (adapters or size_of(dict(base.named_parameters())))
+
+
+@pytest.mark.parametrize(("peers", "shares"), [(1, ["@$^"]), (2, ["@^", "$"]), (4, ["@", "$", "^", "@"])])
+def test_sources_are_dealt_out_to_the_peers(folder: Path, peers: int, shares: list[str]) -> None:
+    found = make(folder, lora=4, peers=peers)
+    tokenizer = found.run.load_tokenizer()
+    with Simulation(found, load_corpora(found), CPU) as simulation:
+        for peer, share in zip(simulation.world.peers, shares, strict=True):
+            batches = torch.cat([peer.read_batch() for _ in range(20)]).flatten().numpy()
+            assert set(tokenizer.decode(token_ids(batches).tolist())) & set(MARKS) == set(share)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lora", [None, 4])
+def test_friends_with_different_data_take_more_passes_than_one_machine(folder: Path, lora: int | None) -> None:
+    def passes(peers: int) -> float:
+        found = make(folder, lora=lora, peers=peers)
+        return (found.run.tokens or 0) / sum(len(each.train) - 1 for each in load_corpora(found))
+
+    assert passes(len(FILES)) == pytest.approx(len(FILES) ** 0.5 * passes(1), rel=0.15)
+
+
+@pytest.mark.parametrize(
+    ("table", "advice"),
+    [
+        ({"init": None, "lora": 4}, "add init"),
+        ({"data": {}}, "add --data"),
+        ({"rounds": 4, "epochs": 2}, "either rounds or epochs"),
+        ({"non_iid": True, "lora": 4}, "remove it"),
+    ],
+)
+def test_contradictory_settings_are_refused(folder: Path, table: dict[str, Any], advice: str) -> None:
+    with pytest.raises(ConfigError, match=advice):
+        make(folder, **table)
+
+
+@pytest.mark.slow
+def test_the_command_spends_the_budget_and_learns_every_friends_data(folder: Path) -> None:
+    data = [word for name in FILES for word in ("--data", name)]
+    done = simulate(folder, "--init", "base", "--lora", "4", "--peers", "3", *data, "--out", "friends", "--json")
+    assert done.exit_code == 0
+    result = results.read(folder / "friends" / results.FILE)
+    assert json.loads(done.stdout)["tokens"] == pytest.approx(result.settings["run"]["tokens"], rel=0.15)
+    before, after = result.points[0].heldout_sources, result.points[-1].heldout_sources
+    assert [last < first - 0.1 for first, last in zip(before, after, strict=True)] == [True] * len(FILES)
+
+
+# ---------------------------------------------------------------- the settings for different data
+
+
+def test_with_equal_weights_a_slow_peer_still_takes_larger_steps(make_swarm: MakeSwarm) -> None:
+    found = timed(make_experiment("peerloom", 2, peers=2), 4, 8.0)
+    run = replace(found.run, exchange=replace(found.run.exchange, equal_weights=True))
+    run = replace(run, outer=replace(run.outer, max_lr_scale=8))
+    swarm = make_swarm(make_world(replace(found, run=run), Links((Link(step_s=0.5), Link(step_s=2)))))
+    swarm.simulate_round(2)
+    fast, slow = (each.replica.outer for each in swarm.peers)
+    assert (fast.lr_scale / fast.swarm_lr_scale, slow.lr_scale / slow.swarm_lr_scale) == pytest.approx((1, 2))
+
+
+STEP_S, SWEEP_S, ROUND_S = 0.25, 4.0, 10.0
+
+
+def steps_per_round(make_swarm: MakeSwarm, max_steps: float | None, sweep_s: float, *changes: Change) -> list[int]:
+    """Return the steps of the first of two peers, whose upload pays for a sweep in `sweep_s`."""
+    found = timed(make_experiment("peerloom", 16, "modulo", peers=2, sweeps=4 * ROUND_S / sweep_s), 4, ROUND_S)
+    run = replace(found.run, exchange=replace(found.run.exchange, non_iid=True, max_steps_per_sweep=max_steps))
+    found = replace(found, run=run, links={"step_s": STEP_S, "peers": [{}]})
+    swarm = make_swarm(make_world(found, found.load_links(), changes))
+    steps: list[int] = []
+    swarm.peers[0].event_hooks.append(lambda each: steps.append(each["steps"]) if each["event"] == "round" else None)
+    swarm.finish()
+    return steps[1:]
+
+
+@pytest.mark.parametrize(
+    ("max_steps", "sweep_s", "step_s"),
+    [
+        (2, SWEEP_S, SWEEP_S / 2),
+        pytest.param(None, SWEEP_S, STEP_S, marks=pytest.mark.slow),
+        pytest.param(100, SWEEP_S, STEP_S, marks=pytest.mark.slow),
+        pytest.param(1, 100 * ROUND_S, ROUND_S, marks=pytest.mark.slow),
+    ],
+)
+def test_a_peer_idles_only_to_keep_to_its_steps_per_sweep(
+    make_swarm: MakeSwarm, max_steps: float | None, sweep_s: float, step_s: float
+) -> None:
+    assert steps_per_round(make_swarm, max_steps, sweep_s) == pytest.approx([ROUND_S / step_s] * 3, abs=1)
+
+
+@pytest.mark.slow
+def test_a_peer_stops_idling_when_its_partner_leaves(make_swarm: MakeSwarm) -> None:
+    steps = steps_per_round(make_swarm, 2, SWEEP_S, Change(2 * ROUND_S, 1, False))
+    assert (steps[0], steps[-1]) == pytest.approx((2 * ROUND_S / SWEEP_S, ROUND_S / STEP_S), abs=1)
