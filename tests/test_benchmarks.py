@@ -20,7 +20,7 @@ from tests.support.process_swarm import DEADLINE_S
 from tests.wan.nat_topology import missing_requirement
 
 ROOT = Path(__file__).parents[1]
-COMMANDS = sorted({path.stem for path in (ROOT / "benchmarks").glob("*.py")} - {"__init__", "harness"})
+COMMANDS = sorted({path.stem for path in (ROOT / "benchmarks").glob("*.py")} - {"__init__", "facts", "harness"})
 
 
 def run(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
