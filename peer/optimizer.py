@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
@@ -227,14 +228,14 @@ class Optimizer(torch.optim.Optimizer):
             if replica.clock.round_is_over and not self.finished:
                 with defer_interrupt():
                     self._end_round()
-        replica.queue.serve_while(self._idle_seconds_left)
+        replica.queue.serve_while(partial(self._idle_seconds_left, runtime.monotonic() - self._step_began_s))
         self.poll()
         self._step_began_s = runtime.monotonic()
         return result
 
-    def _idle_seconds_left(self) -> float:
-        """Return the time until the next step is due. See `ExchangeConfig.max_steps_per_sweep`."""
-        min_step_s = self._replica.min_step_s
+    def _idle_seconds_left(self, busy_s: float) -> float:
+        """Return the time until the next step is due. See `peer.replica.step_pacing`."""
+        min_step_s = self._replica.min_step_s(busy_s)
         if not min_step_s or self._node.is_leaving or not self._replica.may_step:
             return 0.0
         return self._step_began_s + min_step_s - runtime.monotonic()

@@ -42,6 +42,7 @@ from peer.replica.state import (
     size_of,
 )
 from peer.replica.status import ReplicaStatus
+from peer.replica.step_pacing import min_step_s
 from peer.replica.step_queue import StepQueue
 from peer.replica.weights_lock import WeightsLock
 from peer.run.amendment import Amendment
@@ -146,6 +147,7 @@ class Replica:
         self._fingerprint: Fingerprint | None = None
         self._rejected: tuple[str, ...] = ()
         self.sweep_s = math.inf
+        self._slowest_step_s = 0.0
         self._divergence: float | None = None
         self.outer = OuterSettings()
         self._steps_since_outer = 0
@@ -452,13 +454,12 @@ class Replica:
         """The weight of this peer when models are averaged, which follows from its recent work per second."""
         return self.run.exchange.work_weight(self.outer.speed_scale * self.clock.recent_work_per_s)
 
-    @property
-    def min_step_s(self) -> float:
-        """The shortest time between the starts of two steps. See `ExchangeConfig.max_steps_per_sweep`."""
-        max_steps = self.run.exchange.max_steps_per_sweep
-        if not max_steps or self._speeds.total == 1 or self.sweep_s == math.inf:
+    def min_step_s(self, busy_s: float) -> float:
+        """Return the shortest time between the starts of two steps that take `busy_s` (see `step_pacing`)."""
+        if not (max_steps := self.run.exchange.max_steps_per_sweep):
             return 0.0
-        return min(self.sweep_s / max_steps, self.run.round_seconds or math.inf)
+        sweep_s = self.sweep_s if self._speeds.total > 1 and self.sweep_s < math.inf else 0.0
+        return min(min_step_s(max_steps, busy_s, sweep_s, self._slowest_step_s), self.run.round_seconds or math.inf)
 
     def cap_weight(self, claimed: float) -> float:
         """Return the weight that a partner gets for the one that it reports."""
@@ -530,6 +531,9 @@ class Replica:
         self._speeds = SwarmSpeeds.of(clock.work_per_s, useful, peers, clock.mean_step_work / (batch or 1.0))
         if self.run.exchange.equal_weights:
             self._speeds = SwarmSpeeds(1.0 + peers, 1.0 + peers, self._speeds.slowdown)
+        working = [each.claims for each in sample if is_partner(each.summary, LIFE_S) and each.peer_id not in idle]
+        steps_s = [(each.step_work or 0.0) / each.tokens_per_s for each in working if each.tokens_per_s]
+        self._slowest_step_s = max(steps_s, default=0.0)
         counts = [each.summary.tokens if is_partner(each.summary) else 0 for each in sample]
         self._min_tokens = median_low([own.tokens, *counts]), revision
         clock.record_pace(self._find_typical_pace(sample, peers))

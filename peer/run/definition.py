@@ -76,9 +76,9 @@ class ExchangeConfig:
             counts as at most twelve times as fast as most of the others.
         non_iid: Whether each peer trains on different data, in which case even a delta from an honest partner may
             increase a peer's loss. Deltas are still clipped, but partners are not scored by their effect on the loss.
-        max_steps_per_sweep: If set, a peer with partners idles between its steps, so that it takes at most this many in
-            the time in which it exchanges the whole model once. This keeps a short run from ending before the peers
-            have learned from each other. A peer never idles for longer than a round.
+        max_steps_per_sweep: If set, a peer idles between its steps, so that it takes at most this many in the time in
+            which it exchanges the whole model once, and not many more than its slowest partner. Set it if the peers
+            have different data and the run is short. See `peer.replica.step_pacing`.
     """
 
     per_round: Annotated[int, Field(ge=0, le=1000)] = 64

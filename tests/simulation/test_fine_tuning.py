@@ -16,6 +16,7 @@ from benchmarks.facts import turns, write_chats
 from peer.errors import ConfigError
 from peer.lm.models.packing import token_ids
 from peer.replica.state import size_of
+from peer.replica.step_pacing import MAX_LEAD, MAX_SLOWDOWN, min_step_s
 from peer.simulation import results
 from peer.simulation.config import Experiment, experiment
 from peer.simulation.network_model import Change, Link, Links
@@ -95,9 +96,12 @@ def test_contradictory_settings_are_refused(folder: Path, table: dict[str, Any],
 
 
 @pytest.mark.slow
-def test_the_command_spends_the_budget_and_learns_every_friends_data(folder: Path) -> None:
+def test_fast_peers_spend_the_budget_and_learn_every_friends_data(folder: Path) -> None:
     data = [word for name in FILES for word in ("--data", name)]
-    done = simulate(folder, "--init", "base", "--lora", "4", "--peers", "3", *data, "--out", "friends", "--json")
+    # At this speed, the budget would be spent in a second, and the swarm would end on the first peer's model.
+    (folder / "gpus.toml").write_text("step_s = 0.01\n[[peers]]\nup_mbit = 0.1\n")
+    options = ("--init", "base", "--lora", "4", "--peers", "3", "--epochs", "2", "--links", "gpus.toml")
+    done = simulate(folder, *options, *data, "--out", "friends", "--json")
     assert done.exit_code == 0
     result = results.read(folder / "friends" / results.FILE)
     assert json.loads(done.stdout)["tokens"] == pytest.approx(result.settings["run"]["tokens"], rel=0.15)
@@ -121,34 +125,45 @@ def test_with_equal_weights_a_slow_peer_still_takes_larger_steps(make_swarm: Mak
 STEP_S, SWEEP_S, ROUND_S = 0.25, 4.0, 10.0
 
 
-def steps_per_round(make_swarm: MakeSwarm, max_steps: float | None, sweep_s: float, *changes: Change) -> list[int]:
-    """Return the steps of the first of two peers, whose upload pays for a sweep in `sweep_s`."""
-    found = timed(make_experiment("peerloom", 16, "modulo", peers=2, sweeps=4 * ROUND_S / sweep_s), 4, ROUND_S)
+def steps_per_round(
+    make_swarm: MakeSwarm, max_steps: float | None, sweep_s: float, speed: float = 1.0, leave_s: float = 1e9
+) -> list[int]:
+    """Return the steps of a peer in its third to sixth round. Its partner has the given relative speed."""
+    found = timed(make_experiment("peerloom", 4, "modulo", peers=2, sweeps=6 * ROUND_S / sweep_s), 6, ROUND_S)
     run = replace(found.run, exchange=replace(found.run.exchange, non_iid=True, max_steps_per_sweep=max_steps))
-    found = replace(found, run=run, links={"step_s": STEP_S, "peers": [{}]})
-    swarm = make_swarm(make_world(found, found.load_links(), changes))
+    found = replace(found, run=run, links={"step_s": STEP_S, "peers": [{}, {"speed": speed}]})
+    swarm = make_swarm(make_world(found, found.load_links(), (Change(leave_s, 1, False),)))
     steps: list[int] = []
     swarm.peers[0].event_hooks.append(lambda each: steps.append(each["steps"]) if each["event"] == "round" else None)
     swarm.finish()
-    return steps[1:]
+    return steps[2:]
 
 
 @pytest.mark.parametrize(
-    ("max_steps", "sweep_s", "step_s"),
+    ("max_steps", "sweep_s", "speed", "step_s"),
     [
-        (2, SWEEP_S, SWEEP_S / 2),
-        pytest.param(None, SWEEP_S, STEP_S, marks=pytest.mark.slow),
-        pytest.param(100, SWEEP_S, STEP_S, marks=pytest.mark.slow),
-        pytest.param(1, 100 * ROUND_S, ROUND_S, marks=pytest.mark.slow),
+        pytest.param(2, SWEEP_S, 1, SWEEP_S / 2, id="thin connection"),
+        pytest.param(None, SWEEP_S, 1 / 4, STEP_S, id="not paced", marks=pytest.mark.slow),
+        pytest.param(100, SWEEP_S, 1, STEP_S, id="enough sweeps", marks=pytest.mark.slow),
+        pytest.param(1, 100 * ROUND_S, 1, ROUND_S, id="at most a round", marks=pytest.mark.slow),
+        pytest.param(100, SWEEP_S, 1 / 4, 4 * STEP_S / MAX_LEAD, id="slow partner", marks=pytest.mark.slow),
+        pytest.param(100, SWEEP_S, 1 / 20, MAX_SLOWDOWN * STEP_S, id="far slower partner", marks=pytest.mark.slow),
     ],
 )
-def test_a_peer_idles_only_to_keep_to_its_steps_per_sweep(
-    make_swarm: MakeSwarm, max_steps: float | None, sweep_s: float, step_s: float
+def test_a_paced_peer_idles_for_its_exchanges_and_for_a_slow_partner(
+    make_swarm: MakeSwarm, max_steps: float | None, sweep_s: float, speed: float, step_s: float
 ) -> None:
-    assert steps_per_round(make_swarm, max_steps, sweep_s) == pytest.approx([ROUND_S / step_s] * 3, abs=1)
+    assert steps_per_round(make_swarm, max_steps, sweep_s, speed) == pytest.approx([ROUND_S / step_s] * 4, abs=1)
 
 
 @pytest.mark.slow
-def test_a_peer_stops_idling_when_its_partner_leaves(make_swarm: MakeSwarm) -> None:
-    steps = steps_per_round(make_swarm, 2, SWEEP_S, Change(2 * ROUND_S, 1, False))
-    assert (steps[0], steps[-1]) == pytest.approx((2 * ROUND_S / SWEEP_S, ROUND_S / STEP_S), abs=1)
+def test_a_peer_stops_idling_when_its_slow_partner_leaves(make_swarm: MakeSwarm) -> None:
+    steps = steps_per_round(make_swarm, 8, SWEEP_S, speed=1 / 8, leave_s=3.5 * ROUND_S)
+    assert (steps[0], steps[-1]) == pytest.approx((MAX_LEAD * ROUND_S / (8 * STEP_S), ROUND_S / STEP_S), abs=1)
+
+
+def test_peers_that_follow_each_other_speed_up_once_the_slowest_has_left() -> None:
+    step_s = min_step_s(100, busy_s=1.0, sweep_s=1.0, slowest_step_s=1e9)
+    for _ in range(8):
+        step_s = min_step_s(100, busy_s=1.0, sweep_s=1.0, slowest_step_s=step_s)
+    assert step_s == 1.0

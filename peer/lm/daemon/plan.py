@@ -39,6 +39,8 @@ SMALL_PRESET, SMALL_STEP_COST = "gpt-10m", 10e6 * 8192
 
 EXAMPLE_BITS_PER_S = 20e6
 
+PACED = "this peer idles while it is ahead of its exchanges or of a slower peer, so that all data is learned"
+
 FORECAST_CHANGE = 1.5
 """Factor by which the estimated speed-up has to change for the forecast to be logged again."""
 
@@ -66,6 +68,7 @@ def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo)
         "unused": trainer.reader.problems,
         "length": Amendment().describe_end(run.rounds, run.tokens) + total_time,
         "steps": f"{steps:,} in all, each on {batch}" if steps else f"each on {batch}",
+        "pace": PACED if run.exchange.max_steps_per_sweep else "",
         "memory": f"needs about {size(info.memory_bytes)} of {size(memory.installed_bytes())} of RAM",
         "disk": f"up to {size(disk_bytes)} of checkpoints in '{config.home}'",
         "traffic": f"exchanges use up to {hourly} per hour each way {link}"

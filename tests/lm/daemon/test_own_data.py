@@ -76,7 +76,6 @@ def test_friends_with_short_and_with_long_conversations_see_their_improvement(pr
     }
     options = ("--no-lan", "--device", "cpu")
     create = ("--init", BASE, "--lora", "4", "--peers", "2", "--tokens", "40000")
-    processes.step_s = 0.4  # With rounds of a fraction of a second, the peers would drift too many rounds apart.
     processes.start("ann", "join", *create, "--data", files["ann"], "--home", "ann", *options)
     processes.until(lambda: processes.events("ann", "start"))
     link = processes.events("ann", "start")[0]["link"]
