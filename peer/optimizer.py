@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
@@ -161,7 +160,6 @@ class Optimizer(torch.optim.Optimizer):
         state = state_of(model, share_frozen)
         state.init_hash = hash_model(state)
         state.unshared_signs = sample_signs(state.unshared)
-        self._step_began_s = runtime.monotonic()
         self._frozen_guard = FrozenGuard(model, state.fixed.keys())
         if isinstance(offload, bool):
             offload = {"anchor": state.weights} if offload else {}
@@ -187,6 +185,8 @@ class Optimizer(torch.optim.Optimizer):
         self._has_late_schedule = state.tokens > 0  # until the script shows that its schedule does not start over
         self._first_lrs: list[float] | None = None
         self.poll()
+        self._step_began_s = runtime.monotonic()
+        self._wait_for_next_step()  # The swarm's speed is estimated from the first step, so that is paced too.
         if swarm.has_run_ended:
             logger.info("the run is complete, so this peer takes no steps; to start a new run, use a new home")
 
@@ -228,17 +228,23 @@ class Optimizer(torch.optim.Optimizer):
             if replica.clock.round_is_over and not self.finished:
                 with defer_interrupt():
                     self._end_round()
-        replica.queue.serve_while(partial(self._idle_seconds_left, runtime.monotonic() - self._step_began_s))
-        self.poll()
-        self._step_began_s = runtime.monotonic()
+        self._wait_for_next_step()
         return result
 
-    def _idle_seconds_left(self, busy_s: float) -> float:
-        """Return the time until the next step is due. See `peer.replica.step_pacing`."""
-        min_step_s = self._replica.min_step_s(busy_s)
-        if not min_step_s or self._node.is_leaving or not self._replica.may_step:
-            return 0.0
-        return self._step_began_s + min_step_s - runtime.monotonic()
+    def _wait_for_next_step(self) -> None:
+        """Apply the deltas that have arrived, and idle for as long as `peer.replica.step_pacing` demands."""
+        replica = self._replica
+        busy_s = runtime.monotonic() - self._step_began_s
+
+        def seconds_left() -> float:
+            min_step_s = replica.min_step_s(busy_s)
+            if not min_step_s or self._node.is_leaving or not replica.may_step:
+                return 0.0
+            return self._step_began_s + min_step_s - runtime.monotonic()
+
+        replica.queue.serve_while(seconds_left)
+        self.poll()
+        self._step_began_s = runtime.monotonic()
 
     @profiled("end_round")
     def _end_round(self) -> None:

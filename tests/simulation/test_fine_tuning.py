@@ -129,14 +129,14 @@ def steps_per_round(
     make_swarm: MakeSwarm, max_steps: float | None, sweep_s: float, speed: float = 1.0, leave_s: float = 1e9
 ) -> list[int]:
     """Return the steps of a peer in its third to sixth round. Its partner has the given relative speed."""
-    found = timed(make_experiment("peerloom", 4, "modulo", peers=2, sweeps=6 * ROUND_S / sweep_s), 6, ROUND_S)
+    found = timed(make_experiment("peerloom", 4, "modulo", peers=2, sweeps=9 * ROUND_S / sweep_s), 9, ROUND_S)
     run = replace(found.run, exchange=replace(found.run.exchange, non_iid=True, max_steps_per_sweep=max_steps))
     found = replace(found, run=run, links={"step_s": STEP_S, "peers": [{}, {"speed": speed}]})
     swarm = make_swarm(make_world(found, found.load_links(), (Change(leave_s, 1, False),)))
     steps: list[int] = []
     swarm.peers[0].event_hooks.append(lambda each: steps.append(each["steps"]) if each["event"] == "round" else None)
-    swarm.finish()
-    return steps[2:]
+    swarm.simulate_round(6)
+    return steps[2:6]
 
 
 @pytest.mark.parametrize(
