@@ -144,16 +144,20 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
         # Do not store --peers in the manifest, because doing so would change the id of a shared run.
         logger.info(f"--peers applies only to this peer; the others must also pass --peers {config.peers}")
     is_pinned = any(each.pin for each in source.parse(sources))
-    is_new_fine_tuning = run.is_pretrained and config.data and not (config.run or is_pinned)
-    if is_new_fine_tuning and fit:
+    if not (run.is_pretrained and config.data) or config.run or is_pinned:
+        return _with_length(config, run, sources, cache)
+    if fit:
         run = _with_fitted_batch(run, sources, cache, fit_batch)
-    if is_new_fine_tuning and (config.peers or 1) > 1 and all(each.local for each in source.parse(sources)):
-        return _for_different_data(_with_length(config, _with_more_epochs(run), sources, cache))
+    if (config.peers or 1) > 1 and all(each.local for each in source.parse(sources)):
+        return _for_different_data(_with_length(config, _with_default_epochs(run), sources, cache))
+    if run.exchange.equal_weights:  # An exported model brings the settings of the friends who have trained it.
+        exchange = replace(run.exchange, non_iid=bool(run.lora), equal_weights=False, max_steps_per_sweep=None)
+        run = _with_default_epochs(replace(run, exchange=exchange))
     return _with_length(config, run, sources, cache)
 
 
-def _with_more_epochs(run: Manifest) -> Manifest:
-    """Return a run whose default length makes up for averaging, which dilutes what only one peer has learned."""
+def _with_default_epochs(run: Manifest) -> Manifest:
+    """Return a run with more epochs for more peers, because averaging dilutes what only one of them has learned."""
     epochs = (LORA_EPOCHS if run.lora else DEFAULT_EPOCHS) * math.sqrt(run.peers or 1)
     run = replace(run, round_seconds=run.round_seconds or LORA_ROUND_S, inner_steps=None)
     return run.with_length(None, round(epochs, 1), None)

@@ -28,6 +28,7 @@ from peer.lm.export.loading import load_model
 from peer.lm.export.model_folder import write_hf_folder
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
+from peer.lm.models.lora import LoraConfig
 from peer.lm.models.tokenizer import load_tokenizer
 from peer.lm.training.gradient_accumulation import GradientAccumulator
 from peer.lm.training.host_memory import training_need
@@ -43,7 +44,7 @@ from peer.system.event_log import KEPT_FILES, LIMIT_BYTES
 from peer.system.home import Home
 from tests.lm.join_command import start
 from tests.lm.local_training import LocalPeer, assert_equal, sequences, tiny
-from tests.lm.trained_home import invoke
+from tests.lm.trained_home import invoke, save_home
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
 from tests.support.process_swarm import Processes, run_peer
 
@@ -138,6 +139,27 @@ def test_an_exported_adapter_is_trained_further_from_its_own_weights() -> None:
     assert further.init_hash == hash_model(state_of(trainer.model, with_frozen=False))  # Joiners download it.
     tokens = torch.arange(12)[None]
     assert_equal(trainer.model(tokens).logits, peer.trainer.model(tokens).logits)
+
+
+@pytest.mark.slow
+def test_whoever_continues_the_adapter_of_friends_alone_gets_the_defaults_of_one_peer() -> None:
+    lora_run(tiny())
+    new = f"--init '{BASE}' --lora 4 --data {CORPUS} --device cpu"
+    _, friends = start("friends", f"{new} --peers 4")
+    save_home(friends, friends.initial_model(BASE), "friends")
+    invoke("export adapter --home friends --no-eval")
+    _, further = start("further", f"--init adapter --data {CORPUS} --device cpu")
+    _, alone = start("alone", new)
+    assert (further.exchange, further.tokens) == (alone.exchange, alone.tokens) != (friends.exchange, friends.tokens)
+
+
+def test_a_router_that_returns_several_tensors_is_not_adapted() -> None:
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "intermediate_size_mlp": 16, "head_dim": 8, "vocab_size": 32}
+    counts = {"num_hidden_layers": 1, "num_attention_heads": 2, "num_key_value_heads": 2, "num_local_experts": 2}
+    model = causal_lm.build_model({"model_type": "llama4_text", **sizes, **counts}, 0)
+    tokens = torch.arange(8)[None]
+    expected = model(tokens).logits
+    assert_equal(LoraConfig(rank=2, files=()).inject(model)(tokens).logits, expected)
 
 
 def test_the_base_model_is_copied_to_a_drive_without_links(monkeypatch: pytest.MonkeyPatch) -> None:
