@@ -14,6 +14,7 @@ def adaptable_layers(model: Any) -> list[str]:
 
     * The output head.
     * The `fused_layers`, whose adapters would never be called.
+    * A router, which may be a subclass that returns several tensors.
     * The routed experts of a mixture of experts. Their adapters would multiply the size of an exchange by the number
       of experts, although each of them sees only a small share of the tokens.
     """
@@ -21,7 +22,7 @@ def adaptable_layers(model: Any) -> list[str]:
 
     head, fused = model.get_output_embeddings(), set(fused_layers(model))
     linear = [name for name, each in model.named_modules() if isinstance(each, nn.Linear | Conv1D) and each is not head]
-    return [name for name in linear if name not in fused and not _is_routed_expert(name)]
+    return [name for name in linear if not (name in fused or name.endswith(".router") or _is_routed_expert(name))]
 
 
 def fused_layers(model: nn.Module) -> list[str]:
