@@ -6,6 +6,7 @@ environment, which may not have pip.
 
 from __future__ import annotations
 
+import importlib.machinery
 import importlib.util
 import re
 import shlex
@@ -83,7 +84,8 @@ def package_command(*arguments: str) -> str:
 
 def _find_pip_install() -> str:
     python = shlex.quote(sys.executable)
-    if importlib.util.find_spec("pip") is not None:
+    # `importlib.util.find_spec` would make setuptools withdraw its distutils, which torch.compile needs.
+    if importlib.machinery.PathFinder.find_spec("pip") is not None:
         return f"{python} -m pip install"
     if shutil.which("uv"):
         return f"uv pip install --python {python}"
