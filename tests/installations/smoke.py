@@ -56,6 +56,23 @@ def test_lora_exports_an_adapter_that_lowers_the_loss(tmp_path: Path) -> None:
     assert model(tokens, labels=tokens).loss < before
 
 
+def test_lora_learns_conversations_and_exports_a_merged_model(tmp_path: Path) -> None:
+    base = save_tiny_llama(tmp_path / "base")
+    (base / "chat_template.jinja").write_text(
+        "{% for each in messages %}{{ each.role }}: {{ each.content }}<eos>{% endfor %}"
+        "{% if add_generation_prompt %}assistant: {% endif %}"
+    )
+    data = tmp_path / "chats.jsonl"
+    data.write_text("".join(json.dumps({"prompt": f"Question {at}", "completion": "42"}) + "\n" for at in range(200)))
+    run_peer("join", "--init", base, "--data", data, "--lora", "8", *LOCAL, "--home", tmp_path / "home")
+    run_peer("export", tmp_path / "model", "--merge", "--home", tmp_path / "home")
+    tokenizer = AutoTokenizer.from_pretrained(tmp_path / "model")
+    question = [{"role": "user", "content": "Question 1000"}]
+    prompt = tokenizer.apply_chat_template(question, add_generation_prompt=True, return_tensors="pt")
+    output = AutoModelForCausalLM.from_pretrained(tmp_path / "model").generate(**prompt, max_new_tokens=3)
+    assert tokenizer.decode(output[0]).endswith("42<eos>")
+
+
 def test_the_script_of_the_readme_trains(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (script,) = re.findall(r"(?s)```python\n(# train\.py.*?)```", (ROOT / "README.md").read_text())
     script = re.sub(r"rounds=\d+, round_seconds=\d+", "rounds=3, round_seconds=1", script)
