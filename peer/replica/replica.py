@@ -458,6 +458,8 @@ class Replica:
         """Return the shortest time between the starts of two steps that take `busy_s` (see `step_pacing`)."""
         if not (max_steps := self.run.exchange.max_steps_per_sweep):
             return 0.0
+        if not self.clock.step_s:  # A peer that stayed untrained for long would download the model of the others.
+            return min_step_s(max_steps, busy_s, 0.0, 0.0)
         sweep_s = self.sweep_s if self._speeds.total > 1 and self.sweep_s < math.inf else 0.0
         return min(min_step_s(max_steps, busy_s, sweep_s, self._slowest_step_s), self.run.round_seconds or math.inf)
 

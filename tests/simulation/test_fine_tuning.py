@@ -21,6 +21,7 @@ from peer.simulation import results
 from peer.simulation.config import Experiment, experiment
 from peer.simulation.network_model import Change, Link, Links
 from peer.simulation.runner import Simulation, load_corpora
+from peer.system import runtime
 from tests.lm.families import FAMILIES
 from tests.simulation.simulate_command import TEXT, simulate
 from tests.simulation.tiny_world import CPU, MakeSwarm, make_experiment, make_world, timed
@@ -160,6 +161,18 @@ def test_a_paced_peer_idles_for_its_exchanges_and_for_a_slow_partner(
 def test_a_peer_stops_idling_when_its_slow_partner_leaves(make_swarm: MakeSwarm) -> None:
     steps = steps_per_round(make_swarm, 8, SWEEP_S, speed=1 / 8, leave_s=3.5 * ROUND_S)
     assert (steps[0], steps[-1]) == pytest.approx((MAX_LEAD * ROUND_S / (8 * STEP_S), ROUND_S / STEP_S), abs=1)
+
+
+def test_a_peer_on_a_thin_connection_takes_its_first_step_at_once(make_swarm: MakeSwarm) -> None:
+    found = timed(make_experiment("peerloom", 4, "modulo", peers=3, sweeps=1), 9, ROUND_S)
+    exchange = replace(found.run.exchange, equal_weights=True, max_steps_per_sweep=1)
+    found = replace(found, run=replace(found.run, exchange=exchange))
+    swarm = make_swarm(make_world(found, found.load_links()))
+    began_s: list[float] = []
+    for peer in swarm.peers:
+        peer.start_hooks.append(lambda: began_s.append(runtime.monotonic()))
+    swarm.simulate_round(0)
+    assert len(began_s) == 3 and max(began_s) < ROUND_S / 2
 
 
 def test_peers_that_follow_each_other_speed_up_once_the_slowest_has_left() -> None:
