@@ -81,6 +81,9 @@ MIN_SUSPEND_S = 30.0
 INVITATION_TIMEOUT_S = 45.0
 """Time after which an invited peer reports that no member has confirmed its invitation. It keeps asking."""
 
+ABSENCE_TIMEOUT_S = 600.0
+"""Time for which a run on different data waits for an absent peer, whose data the model would forget."""
+
 MAX_SHARD_CHANGES = 4
 """Limit between two pauses. A change restarts reading, so false claims could make this peer repeat its data."""
 
@@ -119,6 +122,7 @@ class Node:
         self._health = HealthMonitor(self.members, events, is_organizer=is_organizer(home, run))
         self._requests = RequestServer(run, self.members, events, self._check_active)
         self._changed = Notifier()  # The member list or the replica's status has changed.
+        self._given_up_peers = 0  # absent peers for which this peer no longer waits
         self._is_behind = False  # Training has to stop until this peer has looked for a model that is ahead.
         self._amendment = Amendment()
         self._last_round = MAX_ROUNDS
@@ -281,13 +285,17 @@ class Node:
         if is_over():
             return
         await self._wait_for_peers()
-        self._enter(Phase.TRAINING)
-        replica.queue.send("start", partial(replica.clock.record_start, self.members.now()))
-        replica.queue.send("turn", partial(replica.release, self._last_round))
-        try:
-            await self._changed.wait_for(is_over)
-        finally:
-            replica.queue.send("turn", replica.hold)
+        while not is_over():
+            if self._count_absent_peers():
+                await self._wait_for_absent_peers(is_over)
+                continue
+            self._enter(Phase.TRAINING)
+            replica.queue.send("start", partial(replica.clock.record_start, self.members.now()))
+            replica.queue.send("turn", partial(replica.release, self._last_round))
+            try:
+                await self._changed.wait_for(lambda: is_over() or self._count_absent_peers())
+            finally:
+                replica.queue.send("turn", replica.hold)
 
     async def _finish(self) -> None:
         """Run the final averaging, and then check whether the organizer has extended the run or rolled it back."""
@@ -377,7 +385,29 @@ class Node:
                 while self._count_missing_peers() == missing:
                     await self._changed.wait()
                     await self.members.refresh()
+        self._given_up_peers = self._count_absent_peers()  # Another peer has begun without them.
         self.events.write(Alarm("waiting", False, "training begins"))
+
+    async def _wait_for_absent_peers(self, is_over: Callable[[], bool]) -> None:
+        """Wait until the absent peers have returned, the others have gone on without them, or the time is up."""
+        self._enter(Phase.WAITING)
+        detail = (
+            f"waiting up to {duration(ABSENCE_TIMEOUT_S)} for {counted(self._count_absent_peers(), 'absent peer')}, "
+            "whose data the model would forget; to continue immediately, restart with --peers 1"
+        )
+        self.events.write(Alarm("waiting", True, detail))
+        end_s = runtime.monotonic() + ABSENCE_TIMEOUT_S
+        with activity(detail):
+            while self._count_absent_peers() and not is_over() and runtime.monotonic() < end_s:
+                await self._changed.wait(end_s - runtime.monotonic())
+                await self.members.refresh()
+        self.events.write(Alarm("waiting", False, "training continues"))
+        if absent := self._count_absent_peers():
+            self._given_up_peers += absent
+            logger.warning(
+                f"training continues without {counted(absent, 'absent peer')}; the model will forget their data unless "
+                "they return well before the end"
+            )
 
     async def _watch(self) -> None:
         """Check the home, the user's limits and the peer's health.
@@ -698,6 +728,15 @@ class Node:
         if has_begun or self._parts.replica.is_auxiliary:
             return 0
         return max(0, (self.config.peers or self.run.peers or 1) - 1 - self.members.count)
+
+    def _count_absent_peers(self) -> int:
+        """Return for how many peers a run on different data should pause. Those that return are waited for again."""
+        is_ending = any(each.summary.is_done for each in self.members.live)
+        if not self.run.exchange.is_paced or is_ending or self._parts.replica.is_auxiliary:
+            return 0
+        absent = max(0, (self.config.peers or self.run.peers or 1) - 1 - self.members.count)
+        self._given_up_peers = min(self._given_up_peers, absent)
+        return absent - self._given_up_peers
 
     def _check_available(self) -> Refusal | None:
         """Return a `Refusal` if this peer is currently excluded by the user's settings or by the access list."""

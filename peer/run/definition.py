@@ -77,8 +77,9 @@ class ExchangeConfig:
         non_iid: Whether each peer trains on different data, in which case even a delta from an honest partner may
             increase a peer's loss. Deltas are still clipped, but partners are not scored by their effect on the loss.
         max_steps_per_sweep: If set, a peer idles between its steps, so that it takes at most this many in the time in
-            which it exchanges the whole model once, and not many more than its slowest partner. Set it if the peers
-            have different data and the run is short. See `peer.replica.step_pacing`.
+            which it exchanges the whole model once, and not many more than its slowest partner. It also waits for
+            a while if one of `Run.peers` is absent. Set it if the peers have different data and the run is short. See
+            `peer.replica.step_pacing`.
     """
 
     per_round: Annotated[int, Field(ge=0, le=1000)] = 64
@@ -88,6 +89,11 @@ class ExchangeConfig:
     max_speed: Annotated[float, Field(ge=1e-6, le=1e15)] | None = None
     non_iid: bool = False
     max_steps_per_sweep: Annotated[float, Field(ge=1, le=1e9)] | None = None
+
+    @property
+    def is_paced(self) -> bool:
+        """Whether the run needs every peer's data, so that peers keep pace with each other and wait for absent ones."""
+        return self.max_steps_per_sweep is not None
 
     def work_weight(self, work_per_s: float) -> float:
         """Return the averaging weight of a peer with the given speed. See `peer.replica.outer_rule`."""
@@ -141,7 +147,7 @@ class Run:
         tokens: Budget for the total amount of data processed by all peers. The run ends early once this budget is
             reached.
         peers: Number of peers required to start training. Once started, training continues even if some of these peers
-            leave.
+            leave (but see `ExchangeConfig.max_steps_per_sweep`).
         shards: Number of data shards. See `Optimizer.shard`.
         task: JSON-serializable values that all peers must agree on, such as hyperparameters. Joining peers receive
             these values as part of the run definition.

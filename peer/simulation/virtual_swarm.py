@@ -79,8 +79,7 @@ class VirtualSwarm:
         self._resources.enter_context(_quiet_logging())
         self._runner = self._resources.enter_context(VirtualRunner(world.run.seed))
         # Only a run on different data depends on all peers being there from the start.
-        is_paced = world.run.exchange.max_steps_per_sweep
-        self.run = replace(world.run.unsigned(), peers=len(world.present) if is_paced else None)
+        self.run = replace(world.run.unsigned(), peers=len(world.present) if world.run.exchange.is_paced else None)
         if world.links.auxiliaries:
             self.run = self.run.sign(_ORGANIZER)
         self.peers = [SwarmPeer(self, index, folder / str(index)) for index in range(len(world.peers))]
