@@ -64,7 +64,7 @@ def command(
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     Config.of({"device": device})  # Validate the device name.
     with loading_torch():
-        from peer.lm.daemon.run_data import with_validation_data
+        from peer.lm.daemon.run_data import DataSources, with_own_batch, with_validation_data
         from peer.lm.device import choose_device
         from peer.lm.export.loading import load_model
         from peer.lm.training.evaluation import evaluate, heldout_text
@@ -72,7 +72,10 @@ def command(
     where = choose_device(device)
     found = load_model(expand_user(model or HOME), checkpoint, base)
     data_home = home if found.round is None else model  # `round` is set only for models loaded from a home
-    run = found.run if data else with_validation_data(found.run, data_home or HOME)
+    if data:
+        run = with_own_batch(found.run, DataSources((data,), ()), cache=None)
+    else:
+        run = with_validation_data(found.run, data_home or HOME)
     text = heldout_text(run, found.tokenizer, data, found.cache, tokens)
     length = max(1, min(run.data.sequence_length, len(text) - 1))
     result = evaluate(found.model, text, found.tokenizer, length, where, tokens)

@@ -93,6 +93,8 @@ def command(
     if not found.tokenizer.chat:
         click.echo(prompt, nl=False)
     context = found.run.data.sequence_length
+    if found.run.is_pretrained:  # The model has been trained on longer sequences than those of this run.
+        context = found.run.shape.context_length or sys.maxsize
     seed = random.getrandbits(32) if seed is None else seed
     with suppress(KeyboardInterrupt):
         for piece in generate_text(found.model, found.tokenizer, prompt, context, tokens, temperature, top_p, seed):

@@ -22,7 +22,7 @@ from __future__ import annotations
 import itertools
 import math
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -34,7 +34,7 @@ from peer.averaging.delta import SlicedModel
 from peer.averaging.pacing import BandwidthBudget
 from peer.errors import ConfigError
 from peer.lm.daemon.config import Config, Epochs
-from peer.lm.daemon.run_data import plan_length
+from peer.lm.daemon.run_data import DataSources, plan_length, with_own_batch
 from peer.lm.data import source
 from peer.lm.definition import min_warmup_tokens
 from peer.lm.manifest import ROUND_S, Manifest
@@ -326,12 +326,22 @@ def _fine_tuning_run(settings: Settings, init: Path) -> Manifest:
         if sizes:  # As with a manifest file, the given sizes are not fitted to the data.
             run = replace(run, data=replace(run.data, **sizes)).check()
         run = plan_length(config, run, own, Path(cache), fit=not sizes)
+        if not sizes:
+            run = _with_longest_sequences(run, sources, Path(cache))
     run = replace(run, peers=None, epochs=None)
     has_length = settings.rounds or settings.inner_steps or settings.round_seconds
     has_budget = (
         run.tokens and settings.algorithm == "peerloom" and not (has_length or settings.sweeps or settings.churn)
     )
     return run if has_budget else _in_rounds(run, settings)
+
+
+def _with_longest_sequences(run: Manifest, sources: Sequence[str], cache: Path) -> Manifest:
+    """Return a run with as many steps, whose sequences hold everyone's conversations. All peers share one length."""
+    fitted = [with_own_batch(run, DataSources((each,), ()), cache).data for each in sources[1:]]
+    data = max([run.data, *fitted], key=lambda each: each.sequence_length)
+    tokens = run.tokens and run.tokens * data.batch * data.sequence_length // run.tokens_per_step
+    return replace(run, data=data, tokens=tokens)
 
 
 def _in_rounds(run: Manifest, settings: Settings) -> Manifest:

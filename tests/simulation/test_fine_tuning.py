@@ -15,6 +15,7 @@ from transformers import AutoModelForCausalLM
 from benchmarks.facts import turns, write_chats
 from peer.errors import ConfigError
 from peer.lm.models.packing import token_ids
+from peer.node.node import ABSENCE_TIMEOUT_S
 from peer.replica.state import size_of
 from peer.replica.step_pacing import MAX_LEAD, MAX_SLOWDOWN, min_step_s
 from peer.simulation import results
@@ -161,6 +162,27 @@ def test_a_paced_peer_idles_for_its_exchanges_and_for_a_slow_partner(
 def test_a_peer_stops_idling_when_its_slow_partner_leaves(make_swarm: MakeSwarm) -> None:
     steps = steps_per_round(make_swarm, 8, SWEEP_S, speed=1 / 8, leave_s=3.5 * ROUND_S)
     assert (steps[0], steps[-1]) == pytest.approx((MAX_LEAD * ROUND_S / (8 * STEP_S), ROUND_S / STEP_S), abs=1)
+
+
+@pytest.mark.parametrize("return_s", [100.0, pytest.param(1e6, marks=pytest.mark.slow)])
+def test_peers_wait_for_an_absent_friend_but_not_forever(make_swarm: MakeSwarm, return_s: float) -> None:
+    found = timed(make_experiment("peerloom", 1, peers=2), 9, 4.0)
+    exchange = replace(found.run.exchange, non_iid=True, max_steps_per_sweep=100)
+    changes = (Change(10.0, 1, False), Change(return_s, 1, True))
+    swarm = make_swarm(make_world(replace(found, run=replace(found.run, exchange=exchange)), None, changes))
+    swarm.simulate_round(6)
+    waited_s = min(return_s - 10, ABSENCE_TIMEOUT_S)
+    assert swarm.world.now_s == pytest.approx(7 * 4.0 + waited_s, abs=15)
+
+
+@pytest.mark.slow
+def test_sequences_grow_for_a_friend_with_longer_conversations(folder: Path) -> None:
+    write_chats(folder / "long.jsonl", (turns(f"{at} " + 60 * "long ", "yes") for at in range(30)))
+    found, short = (
+        make(folder, lora=4, peers=2, data={"corpus": [FILES[0], each]}) for each in ("long.jsonl", FILES[1])
+    )
+    assert not any(each.rows.problems for each in load_corpora(found))
+    assert len({(each.run.tokens or 0) // each.run.tokens_per_step for each in (found, short)}) == 1
 
 
 def test_a_peer_on_a_thin_connection_takes_its_first_step_at_once(make_swarm: MakeSwarm) -> None:
