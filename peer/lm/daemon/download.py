@@ -108,7 +108,8 @@ def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None
             raise type(error)(f"the organizer does not let peers serve the base model, and {error}") from error
         if settings.serve == "fallback" and not isinstance(error, Unreachable):
             raise
-        logger.info("downloading the base model (%s) from peers to '%s': %s", total, folder, error)
+        reason = f": {error}" if settings.base else ""  # A model that is not on the Hub can only come from peers.
+        logger.info("downloading the base model (%s) from peers to '%s'%s", total, folder, reason)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if shutil.disk_usage(folder).free < settings.size_bytes - stored_bytes():

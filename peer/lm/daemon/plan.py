@@ -15,7 +15,7 @@ from peer.lm.training.model_summary import describe_model
 from peer.lm.training.trainer import Trainer
 from peer.monitoring.status import Status
 from peer.replica.checkpoints.retention import default_budget
-from peer.run.amendment import Amendment
+from peer.run.amendment_store import AmendmentStore
 from peer.run.forecast import Forecast
 from peer.run.pace import Pace
 from peer.system import memory
@@ -59,16 +59,18 @@ def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo)
     batch = _describe_batch(run.data)
     if trainer.data != run.data:
         batch += f"; to fit its data, this peer uses {_describe_batch(trainer.data)}"
-    steps = -(-run.tokens // run.tokens_per_step) if run.tokens else 0
+    amendment = AmendmentStore(run, Home(config.home).amendment(run.run_id)).current
+    budget = amendment.budget(run.tokens)
+    steps = -(-budget // run.tokens_per_step) if budget else 0
     total_time = f", after {duration(run.rounds * run.round_seconds)}" if run.round_seconds and not run.tokens else ""
     rows = {
         **describe_model(run),
         "data": run.data.description + (f", about {quantity(corpus // (run.peers or 1))} tokens" if corpus else own),
         "held out": trainer.reader.split,
         "unused": trainer.reader.problems,
-        "length": Amendment().describe_end(run.rounds, run.tokens) + total_time,
+        "length": amendment.describe_end(run.rounds, run.tokens) + ("" if amendment.rounds else total_time),
         "steps": f"{steps:,} in all, each on {batch}" if steps else f"each on {batch}",
-        "pace": PACED if run.exchange.max_steps_per_sweep else "",
+        "pace": PACED if run.exchange.is_paced else "",
         "memory": f"needs about {size(info.memory_bytes)} of {size(memory.installed_bytes())} of RAM",
         "disk": f"up to {size(disk_bytes)} of checkpoints in '{config.home}'",
         "traffic": f"exchanges use up to {hourly} per hour each way {link}"
@@ -81,12 +83,12 @@ def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo)
             f"this run has only {counted(steps, 'step')}, so the model will learn little; start one with more data or "
             "more --epochs"
         )
-    peers = run.peers or 1
-    needed = (trainer.reader.tokens or 0) * peers
+    own_steps = (trainer.reader.tokens or 0) / (trainer.data.batch * trainer.data.sequence_length)
+    needed = round(own_steps * trainer.step_work * (run.peers or 1))
     # The length of a run is planned from the organizer's data.
-    if run.is_pretrained and run.tokens and run.epochs and run.tokens < min(1.0, run.epochs / 2) * needed:
+    if run.is_pretrained and budget and run.epochs and budget < min(1.0, run.epochs / 2) * needed:
         logger.warning(
-            f"this peer's share of the run covers only about {run.tokens / needed:.0%} of its data; for one full pass, "
+            f"this peer's share of the run covers only about {budget / needed:.0%} of its data; for one full pass, "
             f"ask the organizer to extend the run: peer run amend --tokens {needed}"
         )
 

@@ -67,6 +67,7 @@ class Trainer:
     Attributes:
         inner: The run's inner optimizer. Pass it to `peer.Optimizer` together with `model` and `offload`.
         data: The shape of a batch.
+        step_work: The number of tokens for which a step counts.
         cursor: Current read position in the training data.
     """
 
@@ -84,6 +85,7 @@ class Trainer:
         self._run = run
         self.reader = reader
         self.data = run.data
+        self.step_work = run.tokens_per_step
         self._info = info or TaskInfo()
         self.offload = placement.moved if placement else {}
         weights = trained_parameters(self.model)
@@ -192,7 +194,7 @@ class Trainer:
     def _update(self, optimizer: Optimizer, loss: Tensor) -> None:
         self._scaler.unscale_(optimizer)
         clip_gradients(self._weights, self._run.inner.clip)
-        self._scaler.step(optimizer, loss=loss, work=self._run.tokens_per_step)
+        self._scaler.step(optimizer, loss=loss, work=self.step_work)
         self._scaler.update()
 
 

@@ -75,15 +75,21 @@ def test_friends_with_short_and_with_long_conversations_see_their_improvement(pr
         "ben": write_chats("ben.jsonl", ["bbbb"] * 30, question="long " * 60),
     }
     options = ("--no-lan", "--device", "cpu")
-    create = ("--init", BASE, "--lora", "4", "--peers", "2", "--tokens", "40000")
+    create = ("--init", BASE, "--lora", "4", "--peers", "2", "--tokens", "10000")
     processes.start("ann", "join", *create, "--data", files["ann"], "--home", "ann", *options)
     processes.until(lambda: processes.events("ann", "start"))
     link = processes.events("ann", "start")[0]["link"]
     processes.start("ben", "join", link, "--data", files["ben"], "--home", "ben", *options)
     processes.until(lambda: all(each.poll() == 0 for each in processes.processes.values()))
     assert Manifest.load(Path("ann/run.toml")).data.sequence_length == 128
-    assert all(each["tokens"] == 512 * each["steps"] for each in processes.events("ben", "round"))
+    assert "this peer uses 1 sequence of 512 tokens" in processes.log("ben")
+    ann, ben = (sum(each["steps"] for each in processes.events(name, "round")) for name in files)
+    assert ann == pytest.approx(ben, rel=0.3) and 128 * (ann + ben) == pytest.approx(10000, rel=0.2)
     run_peer("export", "merged", "--merge", "--home", "ben")
+    assert "context length" not in run_peer("generate", "long " * 60, "--tokens", "1", "--home", "ann").stderr
+    assert (
+        json.loads(run_peer("eval", "--data", files["ben"], "--json", "--home", "ann").stdout)["tokens"] == 30 * LABELS
+    )
     for name, path in files.items():
         (found,) = processes.events(name, "improvement")
         assert found["since_round"] is None and found["heldout_tokens"] == 2 * LABELS
