@@ -19,7 +19,6 @@ import click
 from peer.errors import ConfigError
 from peer.lm.daemon.config import MODEL, Config, RunInputs
 from peer.lm.definition import Definition
-from peer.lm.machines import parse_group
 from peer.membership import member_list
 from peer.membership.member_list import require_compatible
 from peer.monitoring.status import OFFLINE_STATES, known_bootstraps, read_status
@@ -35,8 +34,9 @@ from peer.run.definition import Run
 from peer.system.home import Home
 from peer.system.installation import installer_command
 from peer.system.progress import activity, loading_torch
-from peer.system.units import counted, duration, quantity
+from peer.system.units import counted
 
+from .forecast import command as forecast
 from .help import CONTEXT, Command, examples, model_option, option, settings
 
 T = TypeVar("T")
@@ -116,61 +116,7 @@ def new(file: Path, data: tuple[str, ...], name: str | None, **flags: Any) -> No
         click.echo("The command above prints the join link to share with other peers.")
 
 
-HOME_SWARM = (
-    "1xrtx4090@10Mbit",
-    "2xrtx4090@40Mbit",
-    "2xrtx3090@10Mbit",
-    "3xrtx3090@30Mbit",
-    "4xrtx4070@30Mbit",
-    "2xrtx3060@10Mbit",
-    "6xrtx3060@30Mbit",
-)
-"""Twenty mixed GPUs on home connections."""
-
-
-@command.command(
-    name="forecast",
-    cls=Command,
-    short_help="Estimate a run's duration, and how many machines it is worth.",
-    epilog=examples(
-        "peer run forecast --model gpt-125m --tokens 30B",
-        "peer run forecast --run our-run.toml 2xrtx4090@40Mbit 6xrtx3060@10Mbit 45k@20Mbit",
-    ),
-)
-@click.argument("machines", nargs=-1, metavar="[MACHINES]...")
-@model_option(MODEL)
-@settings("run", "tokens", "duration")
-def forecast(machines: tuple[str, ...], **flags: Any) -> None:
-    """Estimate how long a run will take, how many machines it is worth, and what would help.
-
-    Describe each group of MACHINES as [COUNTx]GPU@UPLOAD. GPU is a name such as rtx3090, whose speed is only guessed,
-    or the tokens per second that `peer benchmark` has measured for the model. UPLOAD is the connection's upload
-    bandwidth, half of which is used. The default is twenty mixed GPUs on home connections. The forecast does not
-    cover LoRA runs, and does not check that the model fits the GPUs.
-    """
-    config = Config.load(flags)
-    for group in machines:
-        parse_group(group)  # Report a mistake before torch is loaded.
-    with loading_torch():
-        from peer.lm.manifest import Manifest
-        from peer.lm.planning import plan_run
-
-    run = Manifest.choose(config.run, config.model)
-    if config.tokens or config.duration:
-        run = run.with_length(config.tokens, None, config.duration)
-    plan = plan_run(run, machines or HOME_SWARM)
-    sweeps = " to ".join(dict.fromkeys(f"{each:,.0f}" for each in plan.sweeps))
-    limit = "its token budget" if plan.is_token_limited else "its last round"
-    rows = [
-        ("machines", " ".join(machines) or f"an example, since none were given: {' '.join(HOME_SWARM)}"),
-        ("speed", f"{counted(plan.peers, 'peer')} with {plan.max_speedup:.1f} times the speed of the fastest"),
-        ("length", f"{duration(plan.seconds)} for {quantity(plan.tokens)} tokens of {run.model}, until {limit}"),
-        ("sweeps", f"each peer can exchange the whole model {sweeps} times"),
-        ("forecast", str(plan.forecast)),
-        *(("", each) for each in plan.advice),
-    ]
-    for label, text in rows:
-        click.echo(f"{label:<9} {text}")
+command.add_command(forecast)
 
 
 @contextmanager

@@ -1,31 +1,46 @@
-"""Descriptions of the machines of a planned run, such as "4xrtx3090@20Mbit"."""
+"""Descriptions of the machines of a planned run, such as "4xrtx3090@20Mbit" or "2xrtx5070@10Mbit:8h"."""
 
 from __future__ import annotations
 
 import re
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from peer.errors import ConfigError
 from peer.system.units import parse_count, parse_rate
 
-GPU_TFLOPS = {
-    "cpu": 0.2,
-    "gtx1080": 4,
-    "t4": 13,
-    "rtx3060": 17,
-    "rtx3070": 27,
-    "rtx3080": 40,
-    "rtx3090": 47,
-    "rtx4060": 20,
-    "rtx4070": 38,
-    "rtx4080": 64,
-    "rtx4090": 104,
-    "rtx5090": 135,
-    "a100": 140,
-    "h100": 350,
+
+class Gpu(NamedTuple):
+    """The assumed TFLOP/s of a device in training, and the memory of its smallest common variant (0 for a CPU)."""
+
+    tflops: float
+    memory_gib: int
+
+
+GPUS = {
+    "cpu": Gpu(0.2, 0),
+    "gtx1080": Gpu(4, 8),
+    "t4": Gpu(13, 15),
+    "rtx3060": Gpu(17, 12),
+    "rtx3070": Gpu(27, 8),
+    "rtx3080": Gpu(40, 10),
+    "rtx3090": Gpu(47, 24),
+    "rtx4060": Gpu(20, 8),
+    "rtx4070": Gpu(38, 12),
+    "rtx4080": Gpu(64, 16),
+    "rtx4090": Gpu(104, 24),
+    "rtx5050": Gpu(17, 8),
+    "rtx5060": Gpu(25, 8),
+    "rtx5060ti": Gpu(31, 8),
+    "rtx5070": Gpu(40, 12),
+    "rtx5070ti": Gpu(57, 16),
+    "rtx5080": Gpu(73, 16),
+    "rtx5090": Gpu(135, 32),
+    "a100": Gpu(140, 40),
+    "h100": Gpu(350, 80),
 }
-"""Assumed TFLOP/s in training. These are fractions of the data sheets' peak rates, and have not been measured."""
+"""The speeds are fractions of the data sheets' peak rates, and have not been measured."""
 
 FLOPS_PER_PARAMETER = 7
 """Operations per parameter and token: six in the matrix products, and about one in the attention."""
@@ -33,45 +48,62 @@ FLOPS_PER_PARAMETER = 7
 MIN_STEP_S = 0.02
 """Assumed duration of a step of a model so small that launching its kernels takes longer than running them."""
 
-_GROUP = re.compile(r"(?:([1-9]\d{0,5})x)?([a-z][^@]*|[\d.]+[km]?)@(.+)", re.IGNORECASE)
+_GROUP = re.compile(r"(?:([1-9]\d{0,5})x)?([a-z][^@]*|[\d.]+[km]?)@([^:]+)(?::(\d+(?:\.\d+)?)h)?", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
 class MachineGroup:
-    """Machines of one kind, with either the TFLOP/s of a known device or a measured number of tokens per second."""
+    """Machines of one kind, with either the TFLOP/s of a known device or a measured number of tokens per second.
+
+    Attributes:
+        memory_bytes: The memory of each GPU, or 0 if it is unknown.
+        online: The fraction of each day during which the machines train.
+    """
 
     count: int
     up_bits_per_s: float
     tflops: float = 0.0
     tokens_per_s: float = 0.0
+    memory_bytes: int = 0
+    online: float = 1.0
 
-    def speed(self, parameters: int, tokens_per_step: int) -> float:
+    @property
+    def one(self) -> MachineGroup:
+        """A single one of these machines."""
+        return replace(self, count=1)
+
+    def speed(self, parameters: float, tokens_per_step: int) -> float:
         """Return the tokens per second of each machine for a model."""
         guess = min(1e12 * self.tflops / (FLOPS_PER_PARAMETER * parameters), tokens_per_step / MIN_STEP_S)
         return self.tokens_per_s or guess
 
+    def measured_with(self, parameters: float) -> MachineGroup:
+        """Return a group whose speed follows the model's size, given the size with which it has been measured."""
+        tflops = self.tflops or self.tokens_per_s * FLOPS_PER_PARAMETER * parameters / 1e12
+        return replace(self, tflops=tflops, tokens_per_s=0.0)
+
 
 def parse_group(text: str) -> MachineGroup:
-    """Parse "[COUNTx]GPU@UPLOAD", where GPU is a key of `GPU_TFLOPS`, or tokens per second with a suffix such as "45k".
+    """Parse "[COUNTx]GPU@UPLOAD[:HOURSh]". GPU is a key of `GPUS`, or tokens per second with a suffix such as "45k".
 
     Raises:
         ConfigError: If the description is invalid.
     """
-    if (match := _GROUP.fullmatch(text)) is None:
+    match = _GROUP.fullmatch(text)
+    if match is None or not 0 < (hours := float(match[4] or 24)) <= 24:
         raise ConfigError(
             f"'{text}' does not describe machines; write [COUNTx]GPU@UPLOAD with a COUNT from 1 to 999999, "
-            "such as 4xrtx3090@20Mbit"
+            "such as 4xrtx3090@20Mbit, and optionally the hours per day, such as 4xrtx3090@20Mbit:8h"
         )
-    count = int(match[1] or 1)
-    gpu = match[2]
-    upload = parse_rate(match[3])
-    if tflops := GPU_TFLOPS.get(gpu.lower()):
-        return MachineGroup(count, upload, tflops)
-    if gpu[-1].isalpha():  # Without a suffix, a number such as 4090 more likely names a GPU than a speed.
+    group = MachineGroup(int(match[1] or 1), parse_rate(match[3]), online=hours / 24)
+    name = match[2]
+    if gpu := GPUS.get(name.lower()):
+        return replace(group, tflops=gpu.tflops, memory_bytes=gpu.memory_gib << 30)
+    if name[-1].isalpha():  # Without a suffix, a number such as 4090 more likely names a GPU than a speed.
         with suppress(ConfigError):
-            if speed := parse_count(gpu):
-                return MachineGroup(count, upload, tokens_per_s=speed)
+            if speed := parse_count(name):
+                return replace(group, tokens_per_s=speed)
     raise ConfigError(
-        f"unknown GPU '{gpu}'; choose from {', '.join(GPU_TFLOPS)}, or give the tokens per second that "
+        f"unknown GPU '{name}'; choose from {', '.join(GPUS)}, or give the tokens per second that "
         "peer benchmark reports, in thousands, such as 45k or 0.8k"
     )

@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from peer.averaging.codec import ONE_BIT_RATIO
 from peer.averaging.delta import SlicedModel
 from peer.averaging.matchmaker import LIMITED_SHARE
 from peer.averaging.pacing import SERVER_BITS_PER_S, BandwidthBudget
 from peer.errors import ConfigError
-from peer.lm.machines import MachineGroup, parse_group
+from peer.lm.machines import MachineGroup
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.replica.state import shapes_of
 from peer.run.forecast import Forecast, Machine, estimate_speedup, run_seconds, with_auxiliary
 from peer.system.units import counted, rate, size
-
-RECOMMENDED_SWEEPS = 900
-"""Number of sweeps with which eight equal peers reach two thirds of their total speed."""
 
 MIN_AUXILIARY_GAIN = 1.05
 
@@ -82,27 +79,25 @@ class Plan:
         """What the organizer can change to get more out of the machines."""
         if self.peers == 1:
             return []
-        advice = ["a run that lasts twice as long, or a model of half the size, helps as much as twice the upload"]
+        advice = ["a run that lasts twice as long helps as much as twice the upload"]
         if self.is_token_limited:
-            advice = [
-                "twice the tokens help as much as twice the upload; more peers or a smaller model shorten the run"
-            ]
+            advice = ["twice the tokens help as much as twice the upload; more peers shorten the run"]
         if self.forecast.speedup < 1:
-            advice.append("the fastest machine would do better alone")
-        if self.sweeps[0] < RECOMMENDED_SWEEPS:
-            advice.append(f"aim for {RECOMMENDED_SWEEPS} sweeps on every peer, for example with a longer --duration")
+            advice.append("the fastest machine would do better alone, unless the run has a longer --duration")
         return [*advice, str(self.auxiliary)]
 
 
-def plan_run(run: Manifest, groups: Sequence[str]) -> Plan:
-    """Return the plan of a run whose peers train all the time, with the default limits on their upload.
+def plan_run(run: Manifest, groups: Sequence[MachineGroup]) -> Plan:
+    """Return the plan of a run with the default limits on the peers' upload.
+
+    The run proceeds while any peer is online. A peer that is online for half of that time counts as half a peer.
 
     Args:
         run: The run.
-        groups: At least one description of machines (see `parse_group`).
+        groups: At least one group of machines.
 
     Raises:
-        ConfigError: If a description is invalid, or if the run trains adapters or has no exchanges.
+        ConfigError: If the run trains adapters or has no exchanges.
     """
     if run.lora or not run.exchange.per_round:
         raise ConfigError(
@@ -111,13 +106,16 @@ def plan_run(run: Manifest, groups: Sequence[str]) -> Plan:
         )
     shapes = shapes_of(causal_lm.trained_parameters(causal_lm.build_on_meta(run.config)))
     model = SlicedModel(shapes, run.exchange.codec)
-    machines = [_machine(parse_group(group), model, run.tokens_per_step) for group in groups]
+    online = max(each.online for each in groups)
+    online_machines = [machine_of(each, model, run.tokens_per_step) for each in groups]
+    shares = [each.online / online for each in groups]
+    machines = [replace(each, count=share * each.count) for each, share in zip(online_machines, shares, strict=True)]
     speeds = [each.speed for each in machines]
     total_speed = sum(each.count * each.speed for each in machines)
     round_s = run.round_seconds or (run.inner_steps or 1) * run.tokens_per_step / max(speeds)
     max_s, max_tokens = run.rounds * round_s, run.tokens or math.inf
     seconds = run_seconds(machines, max_s, max_tokens)
-    sweeps = [seconds / each.sweep_s for each in machines]
+    sweeps = [share * seconds / each.sweep_s for each, share in zip(machines, shares, strict=True)]
     forecast = Forecast.of(machines, max_s, max_tokens)
     min_sweep_s = 2 * round_s / run.exchange.per_round
     speedup = estimate_speedup(with_auxiliary(machines, min_sweep_s), seconds)
@@ -127,7 +125,7 @@ def plan_run(run: Manifest, groups: Sequence[str]) -> Plan:
     return Plan(
         seconds=seconds,
         tokens=seconds * total_speed,
-        peers=round(sum(each.count for each in machines)),
+        peers=sum(each.count for each in groups),
         max_speedup=total_speed / max(speeds),
         sweeps=(min(sweeps), max(sweeps)),
         is_token_limited=seconds < max_s,
@@ -136,7 +134,8 @@ def plan_run(run: Manifest, groups: Sequence[str]) -> Plan:
     )
 
 
-def _machine(group: MachineGroup, model: SlicedModel, tokens_per_step: int) -> Machine:
+def machine_of(group: MachineGroup, model: SlicedModel, tokens_per_step: int) -> Machine:
+    """Return how fast a group of machines trains and exchanges a model while it is online."""
     sweep_s = 8 * model.slice_bytes * model.count / BandwidthBudget().allowance(group.up_bits_per_s)
     speed = group.speed(sum(model.sizes.values()), tokens_per_step)
     return Machine(speed, sweep_s, group.count, tokens_per_step / speed)

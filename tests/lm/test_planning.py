@@ -11,12 +11,17 @@ from hypothesis import strategies as st
 
 from peer.cli.run import command
 from peer.errors import ConfigError
+from peer.lm import planning
+from peer.lm.machines import parse_group
 from peer.lm.manifest import Manifest
-from peer.lm.planning import plan_run
 from peer.run.forecast import Forecast, Machine, estimate_speedup
 
 MACHINES = st.lists(st.builds(Machine, st.floats(1e-3, 1e6), st.floats(1e-3, 1e6), st.integers(1, 400)), min_size=1)
 RUN = Manifest.preset("gpt-125m")
+
+
+def plan_run(run: Manifest, groups: list[str]) -> planning.Plan:
+    return planning.plan_run(run, list(map(parse_group, groups)))
 
 
 @given(MACHINES, st.floats(1, 1e7))
@@ -69,6 +74,7 @@ def test_a_slow_swarm_is_stopped_by_the_last_round() -> None:
     ("group", "advice"),
     [
         *((each, "COUNT from 1") for each in ("rtx4090", "0xt4@1Mbit", "-2xt4@1Mbit", "1000000xt4@1Mbit")),
+        *((each, "hours per day") for each in ("t4@1Mbit:0h", "t4@1Mbit:25h", "t4@1Mbit:8")),
         *((each, "choose from") for each in ("2xvoodoo@1Mbit", "2x4090@1Mbit", "2x0@1Mbit", "2x0k@1Mbit")),
         ("t4@20", "Mbit"),
     ],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import shlex
 
 from peer import Optimizer, Swarm
@@ -11,6 +12,7 @@ from peer.lm.daemon.config import Config
 from peer.lm.daemon.run_data import DEFAULT_EPOCHS
 from peer.lm.data import source
 from peer.lm.manifest import DataConfig, Manifest
+from peer.lm.model_choice import larger_preset
 from peer.lm.training.model_summary import describe_model
 from peer.lm.training.trainer import Trainer
 from peer.monitoring.status import Status
@@ -119,6 +121,7 @@ class ProgressReporter:
         self._is_cpu = all(each.is_cpu for group in optimizer.param_groups for each in group["params"])
         self._reported_time = self._warned_of_epochs = False
         self._reported_speedup = 0.0
+        self._checked_work = 0.0
 
     def update(self, status: Status) -> None:
         """Log the estimated remaining time, the forecast and any warnings.
@@ -144,6 +147,7 @@ class ProgressReporter:
             if not self._run.is_pretrained:
                 self._warn_if_slow()
         self._report_forecast(status.forecast)
+        self._report_if_too_long(final_work)
         epochs = final_work / self._info.dataset_size if self._info.dataset_size else 0.0
         if epochs > 2 * DEFAULT_EPOCHS and not (self._warned_of_epochs or self._run.epochs):
             self._warned_of_epochs = True
@@ -160,6 +164,20 @@ class ProgressReporter:
         if forecast and not 1 / FORECAST_CHANGE < self._reported_speedup / forecast.speedup < FORECAST_CHANGE:
             self._reported_speedup = forecast.speedup
             logger.info(f"forecast: {forecast}{forecast.advice}")
+
+    def _report_if_too_long(self, final_work: int) -> None:
+        """Say once that a larger model would be better. The question is asked again whenever the estimate doubles."""
+        if self._run.is_pretrained or final_work <= 2 * self._checked_work:
+            return
+        self._checked_work = final_work
+        if larger := larger_preset(self._run.model, final_work):
+            self._checked_work = math.inf
+            logger.info(
+                f"this run is far too long for {self._run.model}: it will train on about "
+                f"{final_work / self._parameters:,.0f} tokens per parameter, and by published scaling laws, "
+                f"{larger[0]} would reach the same loss with 1/{larger[1]:.0f} of the compute. To compare the presets "
+                "for a new run: peer run forecast"
+            )
 
     def describe_progress(self) -> str:
         """Describe the progress of the current round in one line.
