@@ -19,10 +19,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a sc
 
 import tokenizers
 import torch
+from rich.console import Console
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
 from benchmarks.facts import chats_of_made_up_words, write_chats
 from benchmarks.harness import BenchmarkError, Report, log, run_benchmark
+from peer.cli.compare import Bar
 from peer.lm.data.source import BUILT_IN, find_files, local_file
 from peer.simulation import runner
 from peer.simulation.config import Grid
@@ -68,9 +70,12 @@ def measure(options: Namespace, folder: Path) -> Report:
     grid = Grid.of(toml.parse(GRID.read_text()), folder)
     jobs = runner.plan(grid.experiments, folder, CPU)
     missing = [job for job in jobs if options.only in job.experiment.label and job.result() is None]
-    failures = runner.simulate(
-        missing, folder / "tokens", options.processes, CPU, lambda done: log(f"{done} of {len(missing)} simulations")
-    )
+    with Bar(Console(stderr=True), len(missing)) as bar:
+
+        def progress(done: float) -> None:
+            bar.show(done, f"{done:.1f} of {len(missing)} simulations")
+
+        failures = runner.simulate(missing, folder / "tokens", options.processes, CPU, progress)
     if failures:
         raise BenchmarkError(failures[0])
     found: dict[str, dict[int, Result]] = {}

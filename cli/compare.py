@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import math
 import sys
+import threading
+import time
 from pathlib import Path
 
 import click
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
-from peer.system.progress import heartbeat, loading_torch
+from peer.system.progress import FILE_INTERVAL_S, heartbeat, loading_torch
+from peer.system.units import duration
 
 from .help import Command, examples, option
 from .main import INTERRUPTED
@@ -103,8 +107,8 @@ def command(
     try:
         with Bar(Console(stderr=True), len(pending)) as bar:
 
-            def progress(done: int) -> None:
-                bar.show(done, f"{done}/{len(pending)} simulations")
+            def progress(done: float) -> None:
+                bar.show(done, f"{math.floor(100 * done) / 100:g}/{len(pending)} simulations")
 
             failures = (
                 runner.simulate(pending, folder / "tokens", jobs or core_count(), where, progress) if pending else []
@@ -133,29 +137,49 @@ def command(
 class Bar:
     """A progress bar that shows the remaining time.
 
-    If the output is not a terminal, the bar is replaced by up to `LINES` lines of plain text.
+    If the output is not a terminal, the bar is replaced by `LINES` lines of plain text, and by one more whenever
+    nothing has been printed for `interval_s` seconds.
     """
 
-    def __init__(self, console: Console, total: int) -> None:
+    def __init__(self, console: Console, total: int, interval_s: float = 2 * FILE_INTERVAL_S) -> None:
         self._console = console
         self._total = total
+        self._interval_s = interval_s
         self._printed = 0
+        self._text = "starting"
+        self._began_s = self._printed_s = time.monotonic()
+        self._stopped = threading.Event()
+        self._repeater = threading.Thread(target=self._repeat, name="progress", daemon=True)
         columns = (TextColumn("{task.description}"), BarColumn(), TimeRemainingColumn())
         self._progress = Progress(*columns, console=console, disable=not console.is_terminal)
-        self._task = self._progress.add_task("starting", total=total)
+        self._task = self._progress.add_task(self._text, total=total)
 
     def __enter__(self) -> Bar:
         self._progress.start()
+        self._repeater.start()
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._stopped.set()
+        self._repeater.join()
         self._progress.stop()
 
-    def show(self, done: int, text: str) -> None:
+    def show(self, done: float, text: str) -> None:
         """Set the number of completed items and the description of the progress bar."""
+        self._text = text
         self._progress.update(self._task, completed=done, description=text)
-        lines = done * LINES // max(1, self._total)
+        lines = int(done * LINES / max(1, self._total))
         if not self._console.is_terminal and lines > self._printed:
             self._printed = lines
             if heartbeat.admit_line(text, "simulation"):
-                self._console.print(text, highlight=False, soft_wrap=True)
+                self._print(text)
+
+    def _repeat(self) -> None:
+        """Print from a thread, because a single round of a large swarm can take many minutes."""
+        while not (self._console.is_terminal or self._stopped.wait(self._interval_s / 10)):
+            if (now_s := time.monotonic()) - self._printed_s >= self._interval_s:
+                self._print(f"{self._text} ({duration(now_s - self._began_s)} so far)")
+
+    def _print(self, line: str) -> None:
+        self._printed_s = time.monotonic()
+        self._console.print(line, highlight=False, soft_wrap=True)

@@ -9,13 +9,13 @@ import multiprocessing
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ProcessPoolExecutor, as_completed
+from collections.abc import Callable, Iterable, MutableSequence, Sequence
+from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
 from dataclasses import asdict, dataclass, replace
 from itertools import chain
 from pathlib import Path
 from statistics import fmean
-from typing import Self
+from typing import Any, Self
 
 import torch
 
@@ -255,7 +255,7 @@ def _content(source: object) -> str:
 
 
 def simulate(
-    jobs: Sequence[Job], tokens: Path, processes: int, device: torch.device, progress: Callable[[int], None]
+    jobs: Sequence[Job], tokens: Path, processes: int, device: torch.device, progress: Callable[[float], None]
 ) -> list[str]:
     """Run jobs in a process pool. `KeyboardInterrupt` terminates the workers.
 
@@ -264,7 +264,7 @@ def simulate(
         tokens: Cache folder for tokenized data.
         processes: Number of workers.
         device: The device to train on.
-        progress: Called with the number of completed jobs.
+        progress: Called every second with the number of completed jobs, including fractions of the running ones.
 
     Returns:
         An error message for each failed job.
@@ -274,14 +274,18 @@ def simulate(
         # Tokenize each corpus in advance, so that the workers do not all tokenize it at the same time.
         load_corpora(experiment, tokens)
     failures = []
-    with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), _prepare_worker) as pool:
-        futures = {pool.submit(_simulate, job, tokens, device): job.experiment for job in jobs}
+    completed = multiprocessing.RawArray("d", len(jobs))
+    with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), _prepare_worker, (completed,)) as pool:
+        futures = {pool.submit(_simulate, job, index, tokens, device): index for index, job in enumerate(jobs)}
         try:
-            for done, future in enumerate(as_completed(futures), 1):
-                if (error := future.exception()) is not None:
-                    reason = str(error) if isinstance(error, PeerError) else repr(error)
-                    failures.append(f"run '{futures[future].label}', seed {futures[future].run.seed}: {reason}")
-                progress(done)
+            while futures:
+                for future in wait(futures, 1.0, FIRST_COMPLETED).done:
+                    completed[index := futures.pop(future)] = 1.0
+                    if (error := future.exception()) is not None:
+                        failed = jobs[index].experiment
+                        reason = str(error) if isinstance(error, PeerError) else repr(error)
+                        failures.append(f"run '{failed.label}', seed {failed.run.seed}: {reason}")
+                progress(sum(completed))
         except KeyboardInterrupt:
             pool.shutdown(wait=False, cancel_futures=True)
             for process in multiprocessing.active_children():
@@ -290,12 +294,21 @@ def simulate(
     return failures
 
 
-def _simulate(job: Job, tokens: Path, device: torch.device) -> None:
+_completed: MutableSequence[float] = []
+"""In a worker, the completed fraction of each job, in memory that is shared with the parent."""
+
+
+def _simulate(job: Job, index: int, tokens: Path, device: torch.device) -> None:
+    def report(round: int, loss: float | None) -> None:
+        _completed[index] = min(simulation.completed, 0.99)  # The final averaging and evaluation follow.
+
     with Simulation(job.experiment, load_corpora(job.experiment, tokens), device) as simulation:
-        simulation.run(lambda result: results.write(job.file, result))
+        simulation.run(lambda result: results.write(job.file, result), report)
 
 
-def _prepare_worker() -> None:
+def _prepare_worker(completed: Any) -> None:
+    global _completed
+    _completed = completed
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C and terminates the workers.
     torch.set_num_threads(1)
     threading.Thread(target=_exit_with_parent, daemon=True).start()

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import json
+import queue
 import re
 import signal
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
+from rich.console import Console
 
+from peer.cli.compare import Bar
 from peer.errors import ConfigError
 from peer.simulation import results
 from peer.simulation.plots import CHARTS
@@ -79,3 +84,11 @@ def test_invalid_run_is_reported_before_any_simulation_starts(tmp_path: Path) ->
     with pytest.raises(ConfigError, match="run 'a': transformers cannot build a model"):
         simulate(tmp_path, "compare", "grid.toml")
     assert [path.name for path in tmp_path.iterdir()] == ["grid.toml"]
+
+
+def test_a_log_gets_a_line_even_if_no_round_ends() -> None:
+    printed = queue.Queue[str]()
+    log: Any = SimpleNamespace(write=printed.put, flush=lambda: None)
+    with Bar(Console(file=log, force_terminal=False), total=1000, interval_s=0.01) as bar:
+        bar.show(3, "round 3/1000")
+        assert any("round 3/1000" in printed.get(timeout=60) for _ in range(100))
