@@ -167,7 +167,7 @@ def test_folder_is_refused_for_a_randomly_initialized_run(tmp_path: Path) -> Non
         Manifest.choose(tmp_path / "run.toml", "", None, tmp_path)
 
 
-def test_swarm_needs_the_folder_and_the_simulator_initializes_randomly(tmp_path: Path) -> None:
+def test_swarm_and_the_simulator_need_the_folder(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "folder", "llama")
     run = Manifest.choose(None, "", None, folder)
     (tmp_path / "run.toml").write_text(run.to_toml())
@@ -175,7 +175,7 @@ def test_swarm_needs_the_folder_and_the_simulator_initializes_randomly(tmp_path:
     assert swarm_manifest("", 2, init=folder).init_hash == run.init_hash
     with pytest.raises(ConfigError, match="starts from pretrained weights; specify their folder with"):
         swarm_manifest("", 2, file=tmp_path / "run.toml")
-    with pytest.raises(ConfigError, match="without pretrained weights"):
+    with pytest.raises(ConfigError, match="specify them with init"):
         experiment("one", None, {"run": str(tmp_path / "run.toml")})
 
 

@@ -89,4 +89,4 @@ def test_a_config_inherits_the_current_recipe_and_fine_tuning_uses_plain_adamw(t
     config = SMALL | {"hidden_size": 80, "vocab_size": 50304}
     write_hf_folder(dict(causal_lm.build_model(config, 0).named_parameters()), config, BYTES, tmp_path)
     assert Manifest.from_folder(tmp_path).inner.optimizer == "muon"
-    assert Manifest.from_weights(tmp_path).inner == InnerConfig(optimizer="adamw", lr=1e-4)
+    assert Manifest.from_weights(tmp_path).inner == InnerConfig(optimizer="adamw", lr=1e-4, beta1=0.5)
