@@ -106,7 +106,7 @@ def measure_yield(model: nn.Module, optimizer: Any, steps: int) -> dict[str, Any
     """Train `model` and a copy on different batches. Each exchange covers one slice, which maximizes the overhead."""
     log(f"training with {optimizer}")
     run = Manifest.preset("gpt-nano")
-    tokens = torch.tensor(load_corpus(run.data.text, run.load_tokenizer(), None).train[:].astype("int64"))
+    tokens = torch.tensor(load_corpus(run.data.corpus[0], run.load_tokenizer(), None).train[:].astype("int64"))
     windows = tokens.unfold(0, LENGTH + 1, LENGTH)
     replicas = [model, deepcopy(model)]
     weights = [causal_lm.trained_parameters(replica) for replica in replicas]

@@ -174,7 +174,7 @@ def train_daemons(experiment: Experiment, folder: Path, auxiliary_share: float =
             home.path.mkdir(mode=0o700, exist_ok=True)
             save_ports(home.path, 0, DHT_PORT)
             program = (sys.executable, __file__, "padded", str(link.step_s if len(links) > 1 else 0.0))
-            data = ["--data", experiment.run.data.text] if auxiliary_share else []
+            data = ["--data", experiment.run.data.corpus[0]] if auxiliary_share else []
             swarm.start_peer(host, [*swarm.join_command(host, home, program), *data])
         swarm.wait_for_rounds(1, TIMEOUT_S)
         if server.poll() is not None:

@@ -107,7 +107,7 @@ def preempt_before_training(daemons: Daemons, run: Manifest, bootstraps: list[st
     daemons.join("lost", link)
     time.sleep(15.0)  # It has loaded torch by then, and looks for about a minute.
     daemons.preempt("lost", "looking for the run")
-    daemons.join("first", "--model", run.model, "--data", run.data.text, "--peers", "2")
+    daemons.join("first", "--model", run.model, "--data", run.data.corpus[0], "--peers", "2")
     daemons.wait("first", lambda status: status.state == "waiting")
     daemons.preempt("first", "waiting for peers")
 

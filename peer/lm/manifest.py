@@ -99,17 +99,6 @@ class DataConfig:
         """The local paths in the corpus. Such paths are not allowed in a manifest received from another machine."""
         return [each.where for each in source.parse(self.corpus) if each.local]
 
-    @property
-    def text(self) -> str:
-        """The single data source of the corpus, for use by the simulator.
-
-        Raises:
-            ConfigError: If the corpus has several sources.
-        """
-        if len(self.corpus) == 1:
-            return self.corpus[0]
-        raise ConfigError("data.corpus has several sources, but the simulator reads only one")
-
 
 @dataclass(frozen=True, kw_only=True)
 class Manifest(Run):

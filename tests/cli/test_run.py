@@ -65,7 +65,7 @@ def test_a_new_run_has_its_organizers_key_and_a_join_link() -> None:
     data = "hf:a/b@" + "c" * 40
     output = run("new", "a.toml", "--tokens", "1B", "--name", "ours", "--data", data, "--bootstrap", NODE)
     manifest = Manifest.load(Path("a.toml"))
-    assert (manifest.name, manifest.data.text) == ("ours", data)
+    assert (manifest.name, manifest.data.corpus[0]) == ("ours", data)
     assert manifest.organizer == Identity.load(Path("home"), "organizer.key").public_key.hex()
     link = re.search(r"peer join (peerloom:\w+)", output)
     assert link and JoinLink.parse(link[1]) == JoinLink(manifest.run_id, manifest.organizer, (NODE,), manifest.secret)

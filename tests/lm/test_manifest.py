@@ -155,8 +155,6 @@ def test_a_corpus_is_one_source_or_a_list() -> None:
     assert (one.data.corpus, several.data.corpus) == (("a.txt",), ("a.txt", "hf:some/thing@2"))
     assert one.run_id == listed.run_id != several.run_id
     assert Manifest.parse(several.to_toml()) == several
-    with pytest.raises(ConfigError, match=r"data\.corpus has several sources"):
-        several.data.text  # noqa: B018  only the simulator reads it
 
 
 @pytest.mark.parametrize(

@@ -89,9 +89,9 @@ def test_relative_paths_are_resolved_against_the_base(tmp_path: Path) -> None:
     (tmp_path / "gpt-nano").mkdir()  # a preset name is not treated as a path
     found = make(tmp_path, links="l.toml", churn="c.txt", data={"corpus": "texts"}, model="gpt-nano")
     assert (found.links, found.churn) == (tmp_path / "l.toml", str(tmp_path / "c.txt"))
-    assert (found.run.data.text, found.run.model) == (str(tmp_path / "texts"), "gpt-nano")
+    assert (found.run.data.corpus[0], found.run.model) == (str(tmp_path / "texts"), "gpt-nano")
     assert make(tmp_path, churn=0.05).churn == "0.05"
-    assert make(tmp_path, data={"corpus": "moby-dick"}).run.data.text == "moby-dick"
+    assert make(tmp_path, data={"corpus": "moby-dick"}).run.data.corpus[0] == "moby-dick"
 
 
 def test_there_are_ten_measurements_but_at_most_one_per_round() -> None:

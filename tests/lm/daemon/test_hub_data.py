@@ -79,7 +79,7 @@ def start(folder: Path, **flags: Any) -> tuple[Config, Manifest]:
 
 def test_every_preset_but_the_smallest_pins_a_dataset_commit() -> None:
     for name in {*preset_names()} - {"gpt-nano"}:
-        dataset = Source.parse(Manifest.preset(name).data.text).dataset
+        dataset = Source.parse(Manifest.preset(name).data.corpus[0]).dataset
         assert dataset and dataset.commit, name
 
 

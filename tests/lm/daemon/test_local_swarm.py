@@ -105,9 +105,9 @@ def test_peers_of_a_local_swarm_need_no_link_to_an_organized_run(tmp_path: Path)
 
 
 def test_every_daemon_reads_the_same_data_and_has_a_shard(tmp_path: Path) -> None:
-    assert swarm_manifest("gpt-nano", 4).data.text == "moby-dick"
-    assert swarm_manifest("gpt-nano", 4, data=("moby-dick",)).data.text == "moby-dick"
-    assert swarm_manifest("gpt-nano", 4, 2, ("some/*.txt",)).data.text == os.path.join(os.getcwd(), "some/*.txt")
+    assert swarm_manifest("gpt-nano", 4).data.corpus[0] == "moby-dick"
+    assert swarm_manifest("gpt-nano", 4, data=("moby-dick",)).data.corpus[0] == "moby-dick"
+    assert swarm_manifest("gpt-nano", 4, 2, ("some/*.txt",)).data.corpus[0] == os.path.join(os.getcwd(), "some/*.txt")
     assert swarm_manifest("gpt-nano", 100).shards == 100
 
 
