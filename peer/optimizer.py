@@ -198,9 +198,9 @@ class Optimizer(torch.optim.Optimizer):
 
         This method also performs an outer step and saves a checkpoint whenever they are due.
 
-        This method never waits for another peer during training. However, it does block while this peer is paused,
-        during the final averaging after the last round, and to keep to the run's ``max_steps_per_sweep``. Once
-        `finished` is True, it no longer trains the model.
+        This method blocks while this peer is paused, and during the final averaging after the last round. During
+        training, it waits for other peers only if the run sets ``max_steps_per_sweep``. Once `finished` is True, it no
+        longer trains the model.
 
         Args:
             closure: An optional closure that is passed to the wrapped optimizer.
