@@ -121,6 +121,7 @@ class Row:
     """The results of a single run in a grid, averaged over seeds. See `Outcome` for the other fields.
 
     Attributes:
+        losses: The validation loss of each seed, in the order of `seeds`.
         deviation: Standard deviation of the loss across seeds, or None if there is only one seed.
         difference_percent: Percentage difference between this run's loss and that of the reference run, computed over
             the seeds that both runs have in common.
@@ -135,6 +136,7 @@ class Row:
     reference: str
     seeds: tuple[int, ...]
     heldout_average: Number
+    losses: tuple[Number, ...]
     deviation: Number | None
     difference_percent: Number | None
     worst_peer: Number
@@ -169,6 +171,7 @@ def row(label: str, results: Mapping[int, Result], reference: str, references: M
         reference=reference,
         seeds=tuple(results),
         heldout_average=fmean(losses),
+        losses=tuple(losses),
         deviation=float(np.std(losses, ddof=1)) if len(losses) > 1 else None,
         difference_percent=100 * (fmean(own) / fmean(other) - 1) if both else None,
         worst_peer=float(np.max([loss for outcome in outcomes for loss in outcome.heldout_peers])),

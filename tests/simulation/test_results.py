@@ -66,7 +66,7 @@ def test_unwritable_folder_is_named_in_the_error(tmp_path: Path) -> None:
 
 def test_a_row_has_mean_and_deviation_over_seeds_and_the_worst_peer_of_all() -> None:
     found = row("a", FIRST, "a", FIRST)
-    assert found.heldout_average == 2.5
+    assert (found.losses, found.heldout_average) == ((2.0, 3.0), 2.5)
     assert found.deviation == pytest.approx(math.sqrt(0.5))
     assert (found.worst_peer, found.bytes_per_round, found.model_share) == (4.5, 2000.0, 0.25)
     assert (found.seeds, found.difference_percent) == ((0, 1), 0.0)
