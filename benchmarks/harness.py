@@ -15,7 +15,7 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
 from multiprocessing import get_context
 from pathlib import Path
@@ -77,9 +77,8 @@ class Report:
         return "\n".join([self.title, about, "", self._table(), *([""] if self.notes else []), *self.notes])
 
     def to_json(self) -> str:
-        """Return the rows with all values, including those without a column."""
-        values = {"title": self.title, "machine": describe_machine(), "rows": self.rows, "failures": self.failures}
-        return json.dumps(values, indent=2)
+        """Return the whole report, including the values that have no column."""
+        return json.dumps(asdict(self) | {"machine": describe_machine()}, indent=2)
 
     def _table(self) -> str:
         """Return the table with text aligned left and numbers aligned right."""

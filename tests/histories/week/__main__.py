@@ -9,16 +9,25 @@ import argparse
 import sys
 import time
 from collections import Counter
+from contextlib import redirect_stdout
 from statistics import fmean
 
 import torch
 
+from benchmarks.harness import Report
 from tests.histories.history import Entry
 from tests.histories.timeline import format_history
 from tests.histories.week.invariants import MIN_KEPT, Result, judge
 from tests.histories.week.scale import ROUNDS_PER_HOUR
 from tests.histories.week.schedule import Week, generate
 from tests.histories.week.world import Observations, run_week
+
+COLUMNS = {
+    "auxiliary peer": ("auxiliary", ""),
+    "weeks": ("weeks", "d"),
+    "steps in the final model": ("kept", ""),
+    "online time spent training": ("training", ""),
+}
 
 
 def print_timeline(seen: Observations, verbose: bool) -> None:
@@ -44,19 +53,32 @@ def print_result(week: Week, result: Result, cpu_s: float) -> None:
     sys.stdout.flush()
 
 
-def print_summary(results: dict[Week, Result]) -> None:
-    """Print the mean and the range of both shares, with and without an auxiliary peer."""
+def summarize(results: dict[Week, Result]) -> Report:
+    """Return the mean and the range of both shares, with and without an auxiliary peer."""
 
     def describe(shares: list[float]) -> str:
-        return f"{fmean(shares):.1%} ({min(shares):.1%} to {max(shares):.1%})"
+        return f"{fmean(shares):.1%}" + (f" ({min(shares):.1%} to {max(shares):.1%})" if len(shares) > 1 else "")
 
-    cases = sum((each.cases for each in results.values()), Counter[str]())
-    print("applied:", *(f"{name} {count}" for name, count in cases.items()), sep="\n  ")
-    print("| Auxiliary peer | Weeks | Steps in the final model | Online time spent training |\n|---|---|---|---|")
-    for label, has_auxiliary in (("with", True), ("without", False)):
-        if rows := [result for week, result in results.items() if week.has_auxiliary == has_auxiliary]:
-            kept = describe([each.kept for each in rows])
-            print(f"| {label} | {len(rows)} | {kept} | {describe([each.training for each in rows])} |")
+    rows = []
+    for has_auxiliary in (True, False):
+        if weeks := {week: result for week, result in results.items() if week.has_auxiliary == has_auxiliary}:
+            kept = [each.kept for each in weeks.values()]
+            training = [each.training for each in weeks.values()]
+            rows.append(
+                {
+                    "auxiliary": "with" if has_auxiliary else "without",
+                    "weeks": len(weeks),
+                    "kept": describe(kept),
+                    "training": describe(training),
+                    "by_seed": {"seed": [week.seed for week in weeks], "kept": kept, "training": training},
+                }
+            )
+    failures = [f"seed {week.seed} violates an invariant" for week, result in results.items() if result.violations]
+    if fmean([result.kept for week, result in results.items() if week.has_auxiliary] or [1.0]) < MIN_KEPT:
+        failures.append(f"the weeks with an auxiliary peer keep under {MIN_KEPT:.0%} of their steps")
+    sizes = sorted(len(week.volunteers) for week in results)
+    peers = f"{sizes[0]} to {sizes[-1]}" if sizes[0] < sizes[-1] else sizes[0]
+    return Report(f"Weeks of {peers} volunteers", COLUMNS, rows, failures=failures)
 
 
 def main() -> None:
@@ -67,20 +89,24 @@ def main() -> None:
     which.add_argument("--seeds", metavar="START:STOP", type=lambda text: range(*map(int, text.split(":"))))
     parser.add_argument("--rounds-per-hour", type=int, default=ROUNDS_PER_HOUR, help="gpt-720m has 30")
     parser.add_argument("--verbose", action="store_true", help="also show every exchange and checkpoint")
+    parser.add_argument("--json", action="store_true", help="print the summary as JSON, and all else on standard error")
     options = parser.parse_args()
     torch.set_num_threads(1)
     results: dict[Week, Result] = {}
-    for seed in options.seeds or [options.seed]:
-        began_s = time.process_time()
-        week = generate(seed, options.rounds_per_hour)
-        seen = run_week(week)
-        results[week] = judge(seen)
-        if not options.seeds:
-            print_timeline(seen, options.verbose)
-        print_result(week, results[week], time.process_time() - began_s)
-    print_summary(results)
-    kept = [each.kept for week, each in results.items() if week.has_auxiliary]
-    sys.exit(any(each.violations for each in results.values()) or fmean(kept or [1.0]) < MIN_KEPT)
+    with redirect_stdout(sys.stderr if options.json else sys.stdout):
+        for seed in options.seeds or [options.seed]:
+            began_s = time.process_time()
+            week = generate(seed, options.rounds_per_hour)
+            seen = run_week(week)
+            results[week] = judge(seen)
+            if not options.seeds:
+                print_timeline(seen, options.verbose)
+            print_result(week, results[week], time.process_time() - began_s)
+        cases = sum((each.cases for each in results.values()), Counter[str]())
+        print("applied:", *(f"{name} {count}" for name, count in cases.items()), sep="\n  ")
+    report = summarize(results)
+    print(report.to_json() if options.json else report, flush=True)
+    sys.exit("\n".join(report.failures) or None)
 
 
 if __name__ == "__main__":
