@@ -3,7 +3,7 @@
 # make test      check formatting, lint and types, and run the fast tests
 # make test-all  also run the slow tests: real processes, containers, the README and the tutorial
 # make site      build the documentation into build/site, and check its links
-# make docs      regenerate docs/cli.md from --help, and copy the repository's address to where it is quoted
+# make docs      regenerate docs/cli.md, the tables and charts of results, and the quotes of the repository's address
 # make wire      regenerate peer/net/wire/ from proto/
 # make lock      regenerate the hashed requirements of the container image
 # make clean     remove .venv and all build output
@@ -84,6 +84,7 @@ site: $(VENV)/installed-dev
 
 docs: $(VENV)/installed-dev
 	$(BIN)/python docs/address.py
+	$(BIN)/python -m docs.figures
 	$(BIN)/python docs/cli.py > docs/cli.md
 
 # requirements.txt is resolved for macOS, where torch has no CUDA dependencies. The hashes cover all platforms.

@@ -20,7 +20,8 @@ from tests.support.process_swarm import DEADLINE_S
 from tests.wan.nat_topology import missing_requirement
 
 ROOT = Path(__file__).parents[1]
-COMMANDS = sorted({path.stem for path in (ROOT / "benchmarks").glob("*.py")} - {"__init__", "facts", "harness"})
+TOOLS = {"__init__", "facts", "harness", "record"}
+COMMANDS = sorted({path.stem for path in (ROOT / "benchmarks").glob("*.py")} - TOOLS)
 
 
 def run(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:

@@ -1,0 +1,93 @@
+"""Charts of the documentation. They are written as plain SVG, so that they do not change with a plotting library."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from html import escape
+from typing import NamedTuple
+
+WIDTH = 760
+MARGIN = 20
+BARS_LEFT = 220
+BARS_WIDTH = 470
+BAR_HEIGHT = 16
+GROUP_HEIGHT = 3 * BAR_HEIGHT + 18
+HEADER_HEIGHT = 84
+
+INK, FAINT_INK, LIMIT_COLOR = "#1c2030", "#5b6275", "#e9ebf0"
+METHODS = {"peerloom": "#0b7f62", "DiLoCo": "#d9730d", "DiLoCo without its waiting time": "#f2bf8c"}
+"""The names and colors of a group's bars."""
+
+
+class Speedups(NamedTuple):
+    """What a swarm is worth, in units of its fastest machine. A method that has no value gets no bar.
+
+    Attributes:
+        swarm: The label, whose lines have at most 26 characters.
+        diloco: DiLoCo's speed-up, including the time that it waits for the network.
+        limit: The total speed of the swarm's machines.
+    """
+
+    swarm: str
+    peerloom: float | None
+    diloco: float | None
+    diloco_without_waiting: float | None
+    limit: float
+
+
+def speedup_bars(title: str, subtitle: str, swarms: Sequence[Speedups]) -> str:
+    """Return horizontal bars, grouped by swarm and on one scale. The white card suits light and dark pages."""
+    height = HEADER_HEIGHT + GROUP_HEIGHT * len(swarms)
+    scale = BARS_WIDTH / max(value or 0.0 for each in swarms for value in each[1:])
+    lines = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height + MARGIN}"'
+        f' viewBox="0 0 {WIDTH} {height + MARGIN}" font-family="Helvetica, Arial, sans-serif" font-size="13">',
+        f"<title>{escape(title)}</title>",
+        f'<rect width="{WIDTH}" height="{height + MARGIN}" rx="8" fill="#fff"/>',
+        text(MARGIN, 26, title, style='font-size="16" font-weight="bold"'),
+        text(MARGIN, 47, subtitle, FAINT_INK),
+        *legend(73),
+    ]
+    for number, swarm in enumerate(swarms):
+        lines += group(swarm, HEADER_HEIGHT + GROUP_HEIGHT * number + 14, scale)
+    return "\n".join([*lines, "</svg>\n"])
+
+
+def legend(y: float) -> Iterator[str]:
+    """Yield a line that names the colors."""
+    x = MARGIN
+    for name, color in (METHODS | {"limit: the machines' total speed": LIMIT_COLOR}).items():
+        yield rectangle(x, y - 6, 12, 12, color)
+        yield text(x + 17, y, name)
+        x += 40 + round(6.4 * len(name))
+
+
+def group(swarm: Speedups, top: float, scale: float) -> Iterator[str]:
+    """Yield a swarm's label, its limit and its bars. `scale` is in pixels per machine."""
+    middle = top + 1.5 * BAR_HEIGHT
+    label = swarm.swarm.splitlines()
+    for number, line in enumerate(label):
+        y = middle + 17 * (number - (len(label) - 1) / 2)
+        yield text(BARS_LEFT - 12, y, line, style='font-size="14" text-anchor="end"')
+    values = (swarm.peerloom, swarm.diloco, swarm.diloco_without_waiting)
+    yield rectangle(BARS_LEFT, top - 2, scale * swarm.limit, 3 * BAR_HEIGHT + 4, LIMIT_COLOR)
+    # The limit's label keeps clear of that of the bar in its line.
+    limit_x = BARS_LEFT + max(scale * swarm.limit + 6, scale * (swarm.diloco or 0.0) + 42)
+    yield text(limit_x, middle, f"limit {round(swarm.limit, 1):g}", FAINT_INK)
+    for number, (value, color) in enumerate(zip(values, METHODS.values(), strict=True)):
+        if value is not None:
+            y = top + number * BAR_HEIGHT
+            style = "" if number else 'font-weight="bold"'
+            yield rectangle(BARS_LEFT, y + 1, scale * value, BAR_HEIGHT - 2, color)
+            yield text(BARS_LEFT + scale * value + 5, y + BAR_HEIGHT / 2, f"{value:.1f}", style=style)
+
+
+def rectangle(x: float, y: float, width: float, height: float, color: str) -> str:
+    """Return a filled rectangle."""
+    return f'<rect x="{x:.1f}" y="{y:.1f}" width="{width:.1f}" height="{height:.1f}" fill="{color}"/>'
+
+
+def text(x: float, middle: float, words: str, color: str = INK, style: str = "") -> str:
+    """Return a line of text that is vertically centered on `middle`."""
+    attributes = f'x="{x:.1f}" y="{middle + 4.5:.1f}" fill="{color}" {style}'
+    return f"<text {attributes.strip()}>{escape(words, quote=False)}</text>"

@@ -1,0 +1,127 @@
+"""Results are recorded with their origin, and the documentation's tables and charts are generated from them."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from benchmarks.harness import BenchmarkError, Report
+from benchmarks.record import record, remove_folders
+from docs import figures
+from docs.charts import BARS_WIDTH, METHODS, Speedups, speedup_bars
+from docs.figures import BLOCK, RESULTS, ROOT
+from peer import __version__
+
+needs_git = pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a clone")
+
+
+def blocks() -> list[re.Match[str]]:
+    return [block for page in figures.pages() for block in BLOCK.finditer(page.read_text())]
+
+
+def test_tables_and_charts_are_up_to_date() -> None:
+    assert not [*figures.updated_files()], "run: make docs"
+
+
+def test_every_marker_is_well_formed() -> None:
+    text = "".join(page.read_text() for page in figures.pages())
+    assert len(re.findall(r"(?m)^<!-- *figure", text)) == len(re.findall(r"(?m)^<!-- *end", text)) == len(blocks())
+
+
+def test_every_result_is_used() -> None:
+    assert {*(ROOT / RESULTS).glob("*")} <= {path for block in blocks() for path in figures.result_files(block)}
+
+
+def test_a_figure_without_a_recorded_result_says_so() -> None:
+    for block in blocks():
+        if not all(path.exists() for path in figures.result_files(block)):
+            assert "not been recorded" in block["text"], block["marker"]
+
+
+def test_a_block_is_replaced_once_its_result_is_recorded(tmp_path: Path) -> None:
+    page = tmp_path / "README.md"
+    page.write_text("Before\n<!-- figure: table(codec) -->\nold\n<!-- end -->\nAfter\n")
+    assert not figures.updated_files(tmp_path)
+
+    columns = {"codec": ("name", ""), "time s": ("s", ".1f"), "unused": ("other", "d")}
+    report = Report("5 parameters", columns, [{"name": "a|b", "s": 1.26}, {"name": "c"}], ["a note"], ["too slow"])
+    recorded = {"command": "python x.py", "version": "1.2", "is_dirty": False, "result": json.loads(report.to_json())}
+    (tmp_path / RESULTS).mkdir(parents=True)
+    (tmp_path / RESULTS / "codec.json").write_text(json.dumps(recorded))
+    page.write_text(figures.updated_files(tmp_path)[page])
+    assert [line for line in page.read_text().splitlines() if line] == [
+        "Before",
+        "<!-- figure: table(codec) -->",
+        "5 parameters:",
+        "| codec | time s |",
+        "| --- | ---: |",
+        "| a\\|b | 1.3 |",
+        "| c |  |",
+        "- a note",
+        "- **Failed check:** too slow",
+        "<sub>[Measured](benchmarks/results/codec.json) with 1.2 by `python x.py`</sub>",
+        "<!-- end -->",
+        "After",
+    ]
+    assert not figures.updated_files(tmp_path)
+
+
+def test_bars_share_one_scale_that_fits_the_longest() -> None:
+    swarms = [Speedups("A & B", 2.0, 1.0, 3.0, limit=4.0), Speedups("two\nlines", 8.0, None, 20.0, limit=16.0)]
+    chart = ElementTree.fromstring(speedup_bars("Title", "Subtitle", swarms))
+    for color, values in zip(METHODS.values(), ([2, 8], [1], [3, 20]), strict=True):
+        _legend, *bars = chart.findall(f"{{*}}rect[@fill='{color}']")
+        assert [float(bar.attrib["width"]) for bar in bars] == [BARS_WIDTH * value / 20 for value in values]
+    assert {"A & B", "lines", "20.0", "limit 16"} <= {each.text for each in chart.findall("{*}text")}
+
+
+def test_a_chart_is_a_file_that_can_be_out_of_date(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(figures.FIGURES, "bars", lambda result: figures.Chart(f"<svg>{result}</svg>", "Bars"))
+    for folder in (RESULTS, figures.PICTURES):
+        (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / RESULTS / "a.json").write_text('{"command": "x", "version": "1", "is_dirty": true, "result": 7}')
+    page, picture = tmp_path / "docs" / "results.md", tmp_path / figures.PICTURES / "bars.svg"
+    page.write_text("<!-- figure: bars(a) -->\n<!-- end -->\n")
+    page.write_text(figures.updated_files(tmp_path)[page])
+    assert "![Bars](pictures/bars.svg)" in page.read_text() and "uncommitted changes" in page.read_text()
+    picture.write_text("<svg>6</svg>")
+    assert figures.updated_files(tmp_path) == {picture: "<svg>7</svg>"}
+
+
+@needs_git
+def test_a_result_is_recorded_with_its_origin_and_without_local_paths(tmp_path: Path) -> None:
+    script = tmp_path / "measure.py"
+    script.write_text(
+        "import json, sys\n"
+        "print('noise of a library')\n"
+        "print(json.dumps({'arguments': sys.argv[1:], 'loss': float('nan')}, indent=2))\n"
+        "sys.exit(1)\n"
+    )
+    recorded = record(["python", str(script), "--data", str(tmp_path / "sotu.txt.gz")])
+    assert recorded["command"] == "python measure.py --data sotu.txt.gz"
+    assert recorded["result"] == {"arguments": ["--data", "sotu.txt.gz", "--json"], "loss": None}
+    assert (recorded["version"], recorded["exit_status"]) == (__version__, 1)
+    assert re.fullmatch(r"[0-9a-f]{40}", recorded["commit"])
+    assert tmp_path.name not in json.dumps(recorded)
+
+
+@needs_git
+def test_a_command_without_a_result_is_not_recorded() -> None:
+    with pytest.raises(BenchmarkError, match="exited with 3"):
+        record(["python", "-c", "raise SystemExit(3)"])
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("--out=/var/tmp/runs", "--out=runs"),
+        (f"{ROOT}/benchmarks/speedup.toml", "benchmarks/speedup.toml"),
+        ("5 Mbit/s, 1/2/4 and https://example.org/a/b", "5 Mbit/s, 1/2/4 and https://example.org/a/b"),
+    ],
+)
+def test_only_absolute_paths_are_shortened(text: str, expected: str) -> None:
+    assert remove_folders(text) == expected
