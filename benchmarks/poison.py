@@ -61,6 +61,7 @@ PEERS, DISHONEST = 8, 2
 HONEST = PEERS - DISHONEST
 MAX_INCREASE = 0.01
 NONE, ALONE = "none", "none, one peer"
+AGAINST_AUXILIARY = "colluding against the auxiliary peer only"
 
 SETTINGS = toml.merge(
     toml.parse(toml.read(ROOT / "benchmarks" / "speedup.toml"))["common"],
@@ -125,6 +126,7 @@ def measure(options: Namespace, folder: Path) -> Report:
     """Return a baseline row and one row per attack, each averaged over the seeds."""
     known = DAEMON_ATTACKS if options.daemons else ATTACKS | LIMITS
     names = [NONE, *(name for name in known if name in (options.attack or known))]
+    names = [name for name in names if options.auxiliary or name != AGAINST_AUXILIARY]
     is_alone = {name: name == ALONE or (name in ATTACKS and ATTACKS[name].peers == 2) for name in (ALONE, *names)}
     names[1:1] = [ALONE] if any(is_alone[name] for name in names) else []
     seeds = options.seed or [0, 1]
@@ -535,7 +537,7 @@ ATTACKS = {
 
 LIMITS = {
     "backdoor": Attack(plant_backdoor),
-    "colluding against the auxiliary peer only": Attack(presenting(collude, is_two_faced=True)),
+    AGAINST_AUXILIARY: Attack(presenting(collude, is_two_faced=True)),
     "colluding, non_iid run": Attack(presenting(collude), settings={"exchange": {"non_iid": True}}),
     "colluding, 5 of 8 peers": Attack(presenting(collude), attackers=5),
 }
