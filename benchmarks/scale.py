@@ -15,7 +15,7 @@ import time
 from argparse import ArgumentParser, Namespace
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
@@ -25,7 +25,6 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
 import numpy as np
-from matplotlib.figure import Figure
 
 from benchmarks.harness import BenchmarkError, Report, log, run_benchmark
 from peer.averaging.neighbors import Neighbors
@@ -82,7 +81,6 @@ def main() -> None:
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("sizes", nargs="*", type=int, metavar="PEERS", help="swarm sizes (default: 100 1000 10000)")
     parser.add_argument("--seed", type=int, default=0, help="(default: %(default)s)")
-    parser.add_argument("--plot", type=Path, metavar="FILE", help="plot traffic against swarm size")
     run_benchmark(parser, measure)
 
 
@@ -90,11 +88,7 @@ def measure(options: Namespace, folder: Path) -> Report:
     """Return a row for each size."""
     if min(options.sizes, default=SMALLEST) < SMALLEST:
         raise BenchmarkError(f"the minimum swarm size is {SMALLEST} peers")
-    if options.plot and not options.plot.absolute().parent.is_dir():
-        raise BenchmarkError(f"the parent folder of '{options.plot}' does not exist")
     rows = [Swarm(size, options.seed).run() for size in options.sizes or SIZES]
-    if options.plot:
-        plot(rows, options.plot)
     return Report(f"Peer sampling, seed {options.seed}", COLUMNS, rows)
 
 
@@ -161,19 +155,6 @@ class IdealDht:
         self.messages += self._get_requests
         self.key_bytes[key] += len(stored) * RECORD_BYTES
         return list(stored.values())
-
-
-def plot(rows: Sequence[dict[str, Any]], file: Path) -> None:
-    """Plot the traffic per peer with sampling, and with reading all records at the same rate."""
-    peers = [row["peers"] for row in rows]
-    figure = Figure(figsize=(7, 4), layout="constrained")
-    axes = figure.add_subplot(xlabel="peers", ylabel="bytes per second per peer", xscale="log", yscale="log")
-    axes.plot(peers, [row["sent"] for row in rows], "o-", label="a random sample (measured)")
-    everyone = [size * RECORD_BYTES / refresh_interval_s(size) for size in peers]
-    axes.plot(peers, everyone, "--", label="all records at the same rate (calculated)")
-    axes.grid(alpha=0.3)
-    axes.legend()
-    figure.savefig(file, dpi=150)
 
 
 @dataclass(eq=False, slots=True)
