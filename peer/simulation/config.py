@@ -65,6 +65,8 @@ class SynchronousConfig:
         error_decay: Factor β by which SparseLoCo multiplies the unsent updates in each round.
         per_sender: Whether SparseLoCo divides each value by the number of peers that sent it, rather than by the number
             of all peers.
+        overlap: Whether DiLoCo and SparseLoCo train while they communicate. The updates are not delayed by this, so the
+            result is an upper bound for methods such as Streaming DiLoCo.
     """
 
     __pydantic_config__ = toml.CHECKED
@@ -74,6 +76,7 @@ class SynchronousConfig:
     density: Annotated[float, Field(gt=0, le=1)] = 1 / 32
     error_decay: Annotated[float, Field(ge=0, le=1)] = 0.95
     per_sender: bool = False
+    overlap: bool = False
 
 
 SYNCHRONOUS = {
@@ -100,8 +103,9 @@ class Experiment:
         links: Bandwidth and speed of each peer, given as a parsed table or as the path to a TOML file (see
             `Links.load`). If None, each inner step takes 1 s and transfers are instantaneous.
         sweeps: Number of times that a "peerloom" peer can afford to exchange the whole model during the run with
-            the default codec. This sets the upload bandwidth of all peers for which `links` specifies none. Only the
-            weights then use bandwidth, because all other messages are negligible for a model of a realistic size.
+            the default codec. This sets the upload bandwidth of all peers for which `links` specifies none, and gives
+            every algorithm the same connections. Only the weights then use bandwidth, because all other messages are
+            negligible for a model of a realistic size.
         churn: Probability that a peer leaves in each round, or the path of a churn trace file.
         non_iid: Whether each peer trains on its own contiguous part of the corpus. If the corpus has several sources,
             they are always dealt out to the peers instead (see `sources_of`).
@@ -127,8 +131,6 @@ class Experiment:
             raise ConfigError(f"the number of peers must be between 1 and {MAX_PEERS}, but got {self.peers}")
         if self.graph != "one-peer" and self.algorithm not in ("gasloc", "dadam"):
             raise ConfigError(f"graph only applies to gasloc and dadam; remove this setting for {self.algorithm}")
-        if self.sweeps is not None and self.algorithm != "peerloom":
-            raise ConfigError(f"sweeps only applies to peerloom; the round length sets it for {self.algorithm}")
         if not 1 <= self.evaluations <= self.run.rounds:
             raise ConfigError(f"evaluations must be between 1 and {self.run.rounds}, but got {self.evaluations}")
         if self.non_iid and len(self.run.data.corpus) > 1:
@@ -153,11 +155,9 @@ class Experiment:
 
     @property
     def sweep_bits(self) -> float:
-        """The upload that counts as one sweep. For "peerloom", it includes the scales that the default codec sends."""
+        """The upload that counts as one sweep, which includes the scales that the default codec sends."""
         model = SlicedModel(shapes_of(causal_lm.trained_parameters(self.run.build_on_meta())), "modulo")
-        if self.algorithm == "peerloom":
-            return 8 * model.slice_bytes * model.count
-        return SWEEP_BITS * sum(model.sizes.values())
+        return 8 * model.slice_bytes * model.count
 
     def round_s(self, links: Links) -> float:
         """Return the duration of a round in seconds.

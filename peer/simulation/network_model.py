@@ -125,25 +125,38 @@ class Links:
         return 1e6 * min(self.peers[source].up_mbit, self.peers[target].down_mbit)
 
     def allreduce_s(self, members: Sequence[int], size_bytes: float) -> float:
-        """Return the duration of a ring all-reduce among `members`, which are given in ring order.
+        """Return the duration of a butterfly all-reduce with load balancing, as in hivemind (arXiv:2106.10207).
 
-        With n members, the all-reduce takes 2(n − 1) steps. In each step, every peer sends `size_bytes` / n bytes to
-        the next peer in the ring. The slowest transfer determines the duration of a step.
+        A member that averages a fraction f of the values sends and receives 1 + (n − 2) f times `size_bytes`. The
+        fractions are chosen so that the last member finishes as early as possible.
         """
-        n = len(members)
-        if n < 2:
+        if len(members) < 2:
             return 0.0
-        ring = zip(members, [*members[1:], members[0]], strict=True)
-        return 2 * (n - 1) * max(self.transfer_s(source, target, size_bytes / n) for source, target in ring)
+        rates = [self._duplex_bytes_per_s(each) for each in members]
+        sending_s = size_bytes * max(1 / min(rates), 2 * (len(members) - 1) / sum(rates))
+        return 2 * self._max_latency_s(members) + sending_s
+
+    def allgather_s(self, members: Sequence[int], size_bytes: float) -> float:
+        """Return the time in which each of the `members` sends `size_bytes` to all others."""
+        if len(members) < 2:
+            return 0.0
+        rate = min(map(self._duplex_bytes_per_s, members))
+        return self._max_latency_s(members) + (len(members) - 1) * size_bytes / rate
 
     def parameter_server_s(self, members: Sequence[int], up_bytes: float, down_bytes: float) -> float:
-        """Return the time in which `members` send their updates to the auxiliary peers and receive the result."""
+        """Return the time in which `members` stream their updates to the auxiliary peers, and receive the mean."""
         links = [self.peers[each] for each in members]
         servers = self.auxiliaries
         up_mbit = min(sum(each.down_mbit for each in servers) / len(links), *(each.up_mbit for each in links))
         down_mbit = min(sum(each.up_mbit for each in servers) / len(links), *(each.down_mbit for each in links))
         latency_s = max(each.latency_s for each in links) + max(each.latency_s for each in servers)
-        return 2 * latency_s + 8e-6 * (up_bytes / up_mbit + down_bytes / down_mbit)
+        return 2 * latency_s + 8e-6 * max(up_bytes / up_mbit, down_bytes / down_mbit)
+
+    def _duplex_bytes_per_s(self, peer: int) -> float:
+        return self.bits_per_s(peer, peer) / 8
+
+    def _max_latency_s(self, members: Sequence[int]) -> float:
+        return sum(heapq.nlargest(2, (self.peers[each].latency_s for each in members)))
 
     def _latency_s(self, a: int, b: int) -> float:
         return self.peers[a].latency_s + self.peers[b].latency_s
@@ -153,7 +166,7 @@ class Links:
 
 
 def allreduce_bytes(n: int, size_bytes: float) -> float:
-    """Return the number of bytes that each peer sends in a ring all-reduce."""
+    """Return the mean number of bytes that a peer sends in an all-reduce."""
     return 2 * (n - 1) / n * size_bytes
 
 

@@ -95,10 +95,11 @@ class Synchronous:
     """Runs the rounds of all peers in lockstep.
 
     With GASLoC and DAdam, a slow peer takes fewer inner steps so that it has time to send its weights before the round
-    ends. With the other methods, all peers take the same number of steps and wait for the slowest peer.
+    ends. DiLoCo and SparseLoCo do the same if the length of a round is given in seconds, which then include the
+    communication. Otherwise, all peers take the same number of steps and wait for the slowest peer.
 
-    The only cost of churn that the simulator models is the traffic generated when joining peers download the state. In
-    practice, an all-reduce must also be repeated if a peer leaves partway through it.
+    The only cost of churn that the simulator models is the traffic generated when joining peers download the state,
+    which takes no time. In practice, an all-reduce must also be repeated if a peer leaves during it.
 
     Attributes:
         replicas: The replica of each peer, keyed by index.
@@ -116,6 +117,10 @@ class Synchronous:
             for index, replica in self.replicas.items()
         ]
         self._joined = set(world.present)
+        self._is_reduced = self._graph == "complete" and self._algorithm not in ("dadam", "ddp")
+        self._round_s = world.experiment.run.round_seconds
+        self._message_bytes = message_bytes(self._algorithm, self._config, self._outer[0].start)
+        self._unspent_s = dict.fromkeys(self.replicas, 0.0)
 
     def simulate_round(self, number: int) -> float | None:
         """Simulate round `number` (zero-based) and return the mean training loss, or None if no peer is online."""
@@ -128,7 +133,10 @@ class Synchronous:
         near = neighborhoods(self._graph, present, world.random)
         steps = self._steps(near)
         losses = self._train(steps)
-        if self._graph == "complete" and self._algorithm != "dadam":
+        if self._algorithm == "ddp":
+            outer = self._outer[present[0]]
+            updates = dict.fromkeys(present, outer.weights() - outer.start)
+        elif self._is_reduced:
             updates = dict.fromkeys(present, self._average_all(steps))
         else:
             updates = self._average_neighbors(near, steps)
@@ -151,8 +159,8 @@ class Synchronous:
             world.compute_gradients(stepping)
             if self._algorithm == "ddp":
                 _average_gradients(stepping)
-                world.now_s += max(world.links.peers[peer].step_s for peer in peers)
-                self._all_reduce(peers, world.model_bytes)
+                world.now_s += max(world.links.peers[peer].step_s for peer in peers) + self._collective_s(peers)
+                self._count_collective(peers)
             losses += [self._step(peer) for peer in peers]
         return losses
 
@@ -167,6 +175,9 @@ class Synchronous:
     def _steps(self, near: Mapping[int, Neighborhood]) -> dict[int, int]:
         """Return how many inner steps each peer takes."""
         world, steps = self._world, self._world.run.inner_steps or 1
+        if self._is_reduced and self._round_s:
+            training_s = self._training_s(list(near))
+            return {peer: self._fit_steps(peer, training_s) for peer in near}
         if self._algorithm not in ("gasloc", "dadam") or self._graph == "complete":
             return dict.fromkeys(near, steps)
         sending_s = {peer: self._sending_s(peer, group) for peer, group in near.items()}
@@ -174,24 +185,37 @@ class Synchronous:
         fitting = {peer: (round_s - sending_s[peer]) / world.links.peers[peer].step_s for peer in near}
         return {peer: min(steps, max(1, math.floor(count + 1e-9))) for peer, count in fitting.items()}
 
+    def _fit_steps(self, peer: int, seconds: float) -> int:
+        """Return how many steps a peer completes in `seconds`. It continues an unfinished step in the next round."""
+        steps, self._unspent_s[peer] = divmod(
+            self._unspent_s[peer] + seconds + 1e-9, self._world.links.peers[peer].step_s
+        )
+        return int(steps)
+
+    def _training_s(self, peers: Sequence[int]) -> float:
+        """Return how long the peers train between two collectives. The fastest one takes at least one step."""
+        steps_s = [self._world.links.peers[peer].step_s for peer in peers]
+        if not self._round_s:
+            return (self._world.run.inner_steps or 1) * max(steps_s)
+        waiting_s = 0.0 if self._config.overlap else self._collective_s(peers)
+        return max(self._round_s - waiting_s, min(steps_s))
+
     def _average_all(self, steps: Mapping[int, int]) -> Tensor:
         """Return the update that all peers share, and account for the time and the traffic of the round."""
         world, peers = self._world, list(steps)
+        durations_s = (self._training_s(peers), self._collective_s(peers))
+        world.now_s += max(durations_s) if self._config.overlap else sum(durations_s)
+        self._count_collective(peers)
         outers = [self._outer[peer] for peer in peers]
-        if self._algorithm == "ddp":
-            return outers[0].weights() - outers[0].start
-        world.now_s += max(count * world.links.peers[peer].step_s for peer, count in steps.items())
         updates = torch.stack([outer.weights() - outer.start for outer in outers])
         if self._algorithm == "sparseloco":
-            mean, size_bytes = sparseloco_update(self._config, outers, updates)
-            self._all_gather(peers, size_bytes)
+            mean = sparseloco_update(self._config, outers, updates)
         elif self._algorithm == "diloco-4bit":
-            mean, size_bytes = all_reduce_4bit(updates, has_server=bool(world.links.auxiliaries))
-            self._all_reduce(peers, size_bytes)
+            mean, _ = all_reduce_4bit(updates, has_server=bool(world.links.auxiliaries))
         else:
             mean = updates.mean(0)
-            self._all_reduce(peers, world.model_bytes)
-        return mean
+        # Every step counts equally, and slow peers do not shorten the update.
+        return mean * (len(peers) * max(steps.values()) / sum(steps.values()))
 
     def _average_neighbors(self, near: Mapping[int, Neighborhood], steps: Mapping[int, int]) -> dict[int, Tensor]:
         """Return each peer's update, and account for the time and the traffic of the round."""
@@ -209,8 +233,8 @@ class Synchronous:
         world = self._world
         training_s = {peer: count * world.links.peers[peer].step_s for peer, count in steps.items()}
         if self._graph == "complete":
-            world.now_s += max(training_s.values())
-            self._all_reduce(list(near), world.model_bytes)
+            world.now_s += max(training_s.values()) + self._collective_s(list(near))
+            self._count_collective(list(near))
             return
         world.now_s += max(training_s[peer] + self._sending_s(peer, group) for peer, group in near.items())
         for peer, group in near.items():
@@ -221,38 +245,35 @@ class Synchronous:
         size = self._sent_models * self._world.model_bytes
         return sum(self._world.links.transfer_s(peer, other, size) for other in group if other != peer)
 
-    def _all_reduce(self, peers: Sequence[int], size_bytes: float) -> None:
-        """Advance the clock and the traffic counters for one ring all-reduce of `size_bytes`."""
-        world = self._world
-        if world.links.auxiliaries:
-            self._use_server(peers, size_bytes)
-            return
-        world.now_s += world.links.allreduce_s(peers, size_bytes)
+    def _collective_s(self, peers: Sequence[int]) -> float:
+        """Return the time in which all peers combine their messages. A parameter server returns 16 bits per value."""
+        links = self._world.links
+        if links.auxiliaries:
+            return links.parameter_server_s(peers, self._message_bytes, self._world.model_bytes / 2)
+        if self._algorithm == "sparseloco":
+            return links.allgather_s(peers, self._message_bytes)
+        return links.allreduce_s(peers, self._message_bytes)
+
+    def _count_collective(self, peers: Sequence[int]) -> None:
+        """Add the mean upload of one collective to each peer's traffic."""
+        if self._world.links.auxiliaries:
+            size_bytes = self._message_bytes
+        elif self._algorithm == "sparseloco":
+            size_bytes = (len(peers) - 1) * self._message_bytes
+        else:
+            size_bytes = allreduce_bytes(len(peers), self._message_bytes)
         for peer in peers:
-            world.peers[peer].sent_bytes += allreduce_bytes(len(peers), size_bytes)
-
-    def _all_gather(self, peers: Sequence[int], size_bytes: float) -> None:
-        """Advance the clock and the traffic counters for delivering each peer's message to all other peers."""
-        world = self._world
-        if world.links.auxiliaries:
-            self._use_server(peers, size_bytes)
-            return
-        # An all-gather is the second half of an all-reduce of the concatenated messages.
-        world.now_s += world.links.allreduce_s(peers, len(peers) * size_bytes) / 2
-        for peer in peers:
-            world.peers[peer].sent_bytes += (len(peers) - 1) * size_bytes
-
-    def _use_server(self, peers: Sequence[int], size_bytes: float) -> None:
-        """Account for uploading each peer's message once to a parameter server, which returns 16 bits per value."""
-        world = self._world
-        world.now_s += world.links.parameter_server_s(peers, size_bytes, world.model_bytes / 2)
-        for peer in peers:
-            world.peers[peer].sent_bytes += size_bytes
+            self._world.peers[peer].sent_bytes += size_bytes
 
 
-def sparseloco_update(
-    config: SynchronousConfig, outers: Sequence[OuterOptimizer], updates: Tensor
-) -> tuple[Tensor, float]:
+def message_bytes(algorithm: str, config: SynchronousConfig, update: Tensor) -> float:
+    """Return the size of a flat update as the algorithm sends it. It does not depend on the values."""
+    if algorithm == "sparseloco":
+        return sparsify_2bit(update[None], config.density)[1]
+    return all_reduce_4bit(update[None])[1] if algorithm == "diloco-4bit" else update.nbytes
+
+
+def sparseloco_update(config: SynchronousConfig, outers: Sequence[OuterOptimizer], updates: Tensor) -> Tensor:
     """Compress the peers' local updates with error feedback, and average the results.
 
     Args:
@@ -261,14 +282,14 @@ def sparseloco_update(
         updates: Local updates of shape (peers, parameters).
 
     Returns:
-        The mean update, and the size in bytes of one peer's message.
+        The mean update.
     """
     unsent = torch.stack([config.error_decay * each.error + own for each, own in zip(outers, updates, strict=True)])
-    sent, size_bytes = sparsify_2bit(unsent, config.density)
+    sent, _ = sparsify_2bit(unsent, config.density)
     for outer, error in zip(outers, unsent - sent, strict=True):
         outer.error = error
     senders = sent.count_nonzero(0).clamp(min=1) if config.per_sender else len(outers)
-    return sent.sum(0) / senders, size_bytes
+    return sent.sum(0) / senders
 
 
 def _average_gradients(peers: Sequence[VirtualPeer]) -> None:

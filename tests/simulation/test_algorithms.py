@@ -26,6 +26,7 @@ from tests.simulation.tiny_world import (
     make_experiment,
     make_world,
     mean,
+    timed,
     weights,
 )
 
@@ -233,8 +234,8 @@ def test_training_waits_for_an_all_reduce() -> None:
         make_experiment("diloco"), Links((Link(1.0, 1.0, 0.05), *[Link(20.0, 20.0, 0.05)] * (PEERS - 1)))
     )
     Synchronous(world).simulate_round(0)
-    hop_s = 0.1 + 8 * world.model_bytes / PEERS / 1e6  # one hop of the ring at 1 Mbit/s
-    assert world.now_s == pytest.approx(STEPS + 2 * (PEERS - 1) * hop_s)
+    # The peer with 1 Mbit/s only sends its own update, and leaves the averaging to the others.
+    assert world.now_s == pytest.approx(STEPS + 2 * 0.1 + 8 * world.model_bytes / 1e6)
     assert [peer.sent_bytes for peer in world.peers] == [2 * (PEERS - 1) / PEERS * world.model_bytes] * PEERS
 
 
@@ -244,3 +245,29 @@ def test_a_round_waits_for_the_slowest_peer() -> None:
     diloco.simulate_round(0)
     assert world.now_s == 3.0 * STEPS
     assert [replica.state.step for replica in diloco.replicas.values()] == [3, 3, 3, 3]
+
+
+@pytest.mark.parametrize(
+    ("overlap", "allreduce_s", "seconds", "steps"),
+    [(False, 2, 20, [16, 5]), (True, 2, 20, [20, 6]), (False, 12, 26, [2, 0]), (True, 12, 24, [20, 6])],
+)
+def test_peers_fill_a_timed_round_with_as_many_steps_as_the_all_reduce_leaves_time_for(
+    overlap: bool, allreduce_s: float, seconds: float, steps: list[int]
+) -> None:
+    experiment = timed(make_experiment("diloco", peers=2, outer=SynchronousConfig(overlap=overlap)), 2, 10.0)
+    mbit = 8e-6 * make_world(experiment).model_bytes / allreduce_s
+    world = make_world(experiment, Links((Link(mbit), Link(mbit, step_s=3.0))))
+    diloco = Synchronous(world)
+    for number in range(2):
+        diloco.simulate_round(number)
+    assert world.now_s == pytest.approx(seconds)
+    assert [replica.state.step for replica in diloco.replicas.values()] == steps
+
+
+def test_a_peer_without_steps_does_not_shorten_the_update_of_the_others() -> None:
+    def train_round(*links: Link) -> Tensors:
+        world = make_world(timed(make_experiment("diloco", peers=len(links)), 2, 3.0), Links(links))
+        Synchronous(world).simulate_round(0)
+        return weights(world)[0]
+
+    assert_close(train_round(Link(), Link(), Link(step_s=100.0)), train_round(Link(), Link()))

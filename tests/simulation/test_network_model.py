@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 
+import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -61,27 +62,31 @@ def test_transfer_time_is_both_latencies_plus_size_over_the_slower_rate() -> Non
 
 
 @pytest.mark.parametrize("n", [2, 3, 16])
-def test_uniform_ring_takes_2_n_minus_1_steps_of_one_nth_each(n: int) -> None:
+def test_equal_peers_send_2_n_minus_1_parts_of_one_nth_each(n: int) -> None:
     links = Links((Link(20, 100, 0.01),) * n)
-    assert links.allreduce_s(range(n), 100 * MB) == pytest.approx(2 * (n - 1) * (0.02 + 800 / n / 20))
+    assert links.allreduce_s(range(n), 100 * MB) == pytest.approx(2 * 0.02 + 2 * (n - 1) * 800 / n / 20)
+    assert links.allgather_s(range(n), 100 * MB) == pytest.approx(0.02 + (n - 1) * 800 / 20)
 
 
 def test_single_peer_all_reduce_is_free() -> None:
     links = Links((Link(1, 1, 1),))
-    assert links.allreduce_s([0], 100 * MB) == 0
+    assert links.allreduce_s([0], 100 * MB) == links.allgather_s([0], 100 * MB) == 0
     assert allreduce_bytes(1, 100 * MB) == 0
 
 
-def test_the_ring_follows_the_order_of_its_members() -> None:
-    far, near = Link(latency_s=1.0), Link()
-    links = Links((far, far, near, near))
-    assert links.allreduce_s([0, 1, 2, 3], MB) == pytest.approx(6 * 2.0)  # the two distant peers are neighbors
-    assert links.allreduce_s([0, 2, 1, 3], MB) == pytest.approx(6 * 1.0)
+@pytest.mark.parametrize("mbits", [(1, 9), (3, 4, 5), (1, 100, 100), (3, 10, 10, 30), (6, 7, 8, 9)])
+def test_an_all_reduce_is_as_fast_as_the_best_division_of_the_averaging(mbits: tuple[int, ...]) -> None:
+    shares = np.random.default_rng(0).dirichlet([0.5] * len(mbits), 100_000)
+    # Each peer sends the others' parts of its own update, and its part of the mean to each of them.
+    best_s = (((1 - shares) + (len(mbits) - 1) * shares) / mbits).max(1).min()
+    uplinks = Links(tuple(Link(up_mbit=each) for each in mbits))
+    downlinks = Links(tuple(Link(down_mbit=each) for each in mbits))
+    for links in (uplinks, downlinks):
+        assert links.allreduce_s(range(len(mbits)), MB / 8) == pytest.approx(best_s, rel=0.01)
 
 
-def test_a_slow_upload_and_a_slow_download_delay_the_ring_once() -> None:
-    links = Links((Link(100, 1), Link(1, 100), Link(100, 100)))
-    assert links.allreduce_s([0, 1, 2], 3 * MB) == pytest.approx(4 * 8.0)
+def test_an_all_reduce_takes_two_trips_between_the_most_distant_peers() -> None:
+    assert Links(tuple(Link(latency_s=each) for each in (1.0, 0.0, 2.0, 0.5))).allreduce_s(range(4), MB) == 6
 
 
 # ---------------------------------------------------------------- the links file

@@ -18,7 +18,7 @@ from peer.simulation.config import ALGORITHMS, Experiment, Grid, SynchronousConf
 from peer.simulation.results import Outcome, Point, Result
 from peer.simulation.runner import Job, Simulation, plan
 from tests.simulation.simulate_command import TEXT
-from tests.simulation.tiny_world import CORPUS, CPU, make_experiment, weights
+from tests.simulation.tiny_world import CORPUS, CPU, make_experiment, timed, weights
 
 
 @contextmanager
@@ -77,11 +77,17 @@ def test_a_simulation_replays_exactly_whether_or_not_it_is_measured() -> None:
             assert all(torch.equal(one[name], other[name]) for name in one)
 
 
-def test_sweeps_are_the_upload_of_the_run_in_units_of_two_and_a_half_bits_per_parameter() -> None:
+def test_the_upload_of_a_synchronous_run_is_counted_in_the_sweeps_of_a_swarm() -> None:
     with Simulation(make_experiment("diloco"), [CORPUS], CPU) as simulation:
         outcome = simulation.run(lambda _: None).outcome
     assert outcome.tokens == 4 * 4 * 3 * 64  # peers, rounds, steps, tokens per step
-    assert outcome.sweeps == pytest.approx(4 * 1.5 * 32 / 2.5)  # rounds, copies per all-reduce, bits
+    sent_bits = 4 * 1.5 * 8 * simulation.world.model_bytes  # rounds, copies per all-reduce
+    assert outcome.sweeps == pytest.approx(sent_bits / make_experiment("peerloom").sweep_bits)
+
+
+def test_sweeps_give_every_algorithm_the_same_connections() -> None:
+    swarm, diloco = (timed(make_experiment(each, sweeps=50), 4, 3.0).load_links() for each in ("peerloom", "diloco"))
+    assert swarm == diloco and swarm.peers[0].up_mbit < 1
 
 
 def test_adamws_state_is_two_moments_of_the_model_and_its_counters() -> None:
