@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from peer.lm.daemon.config import MODEL, Config
-from peer.lm.machines import MachineGroup, parse_group
+from peer.lm.machines import MachineGroup, online_share, parse_group
 from peer.system.progress import loading_torch
 from peer.system.units import counted, duration, quantity
 
-from .help import Command, examples, model_option, settings
+from .help import Command, examples, model_option, option, settings
 
 if TYPE_CHECKING:
     from peer.lm.model_choice import Choice, Option
@@ -41,6 +41,7 @@ Rows = list[tuple[str, str]]
     short_help="Choose a model for your machines, and estimate what the run is worth.",
     epilog=examples(
         "peer run forecast --duration 7d 2xrtx4090@40Mbit 6xrtx3060@10Mbit:8h",
+        "peer run forecast --duration 7d --shifts 30xrtx4070@20Mbit:4h",
         "peer run forecast --model gpt-125m --tokens 30B",
         "peer run forecast --run our-run.toml 2xrtx4090@40Mbit 45k@20Mbit",
     ),
@@ -48,7 +49,10 @@ Rows = list[tuple[str, str]]
 @click.argument("machines", nargs=-1, metavar="[MACHINES]...")
 @model_option("the best preset")
 @settings("run", "tokens", "duration")
-def command(machines: tuple[str, ...], **flags: Any) -> None:
+@option(
+    "--shifts", is_flag=True, help="The machines take turns around the clock, instead of training at the same hours."
+)
+def command(machines: tuple[str, ...], shifts: bool, **flags: Any) -> None:
     """Compare the presets for your machines, recommend one, and estimate how many machines the swarm is worth.
 
     Describe each group of MACHINES as [COUNTx]GPU@UPLOAD[:HOURSh]. GPU is a name such as rtx3090, whose speed is only
@@ -66,20 +70,20 @@ def command(machines: tuple[str, ...], **flags: Any) -> None:
     rows = [("machines", " ".join(machines) or f"an example, since none were given: {' '.join(HOME_SWARM)}")]
     if flags["model"] or flags["run"] or flags["tokens"]:
         run = Manifest.choose(config.run, config.model)
-        online = max(each.online for each in groups)
+        online = online_share(groups, shifts)
         if config.tokens or config.duration:
             run = run.with_length(config.tokens, None, config.duration and online * config.duration)
-        plan = plan_run(run, groups)
+        plan = plan_run(run, groups, shifts)
         rows += _describe_plan(run.model, plan)
         if run.model in PRESETS:
             groups = [each.measured_with(Preset.load(run.model).size.parameters) for each in groups]
-            rows += _describe_choice(choose_model(groups, plan.seconds / online), groups)
+            rows += _describe_choice(choose_model(groups, plan.seconds / online, shifts), groups)
     else:
         groups = [each.measured_with(Preset.load(MODEL).size.parameters) for each in groups]
-        choice = choose_model(groups, config.duration or DAY_S)
+        choice = choose_model(groups, config.duration or DAY_S, shifts)
         run = choice.best.preset.run.with_length(None, None, choice.best.online_s)
         rows += _describe_choice(choice, groups)
-        rows += _describe_plan(run.model, plan_run(run, list(filter(choice.best.preset.fits, groups))))
+        rows += _describe_plan(run.model, plan_run(run, list(filter(choice.best.preset.fits, groups)), shifts))
     for label, text in rows:
         click.echo(f"{label:<9} {text}")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -81,6 +82,13 @@ class MachineGroup:
         """Return a group whose speed follows the model's size, given the size with which it has been measured."""
         tflops = self.tflops or self.tokens_per_s * FLOPS_PER_PARAMETER * parameters / 1e12
         return replace(self, tflops=tflops, tokens_per_s=0.0)
+
+
+def online_share(groups: Sequence[MachineGroup], in_shifts: bool) -> float:
+    """Return the fraction of each day during which any machine trains, if they train in shifts or at the same time."""
+    return (
+        min(1.0, sum(each.count * each.online for each in groups)) if in_shifts else max(each.online for each in groups)
+    )
 
 
 def parse_group(text: str) -> MachineGroup:

@@ -7,9 +7,10 @@ overtrains a small model is worth little against it, however well its peers mix.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from functools import cache
+from itertools import pairwise
 from statistics import fmean
 
 import torch
@@ -17,7 +18,7 @@ import torch
 from peer.averaging.delta import SlicedModel
 from peer.errors import ConfigError
 from peer.lm.device import Backend
-from peer.lm.machines import MachineGroup
+from peer.lm.machines import MachineGroup, online_share
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.planning import machine_of
@@ -133,17 +134,19 @@ class Choice:
         return None
 
 
-def choose_model(groups: Sequence[MachineGroup], seconds: float) -> Choice:
+def choose_model(groups: Sequence[MachineGroup], seconds: float, in_shifts: bool = False) -> Choice:
     """Compare the presets for machines that train for `seconds` of calendar time.
 
-    Machines that are online for part of the day are assumed to overlap as much as possible, as in the evening.
+    The hours of machines that are online for part of the day overlap as much as possible, as in the evening. With
+    `in_shifts`, they are spread evenly over the day instead.
 
     Raises:
         ConfigError: If no preset fits on any machine.
     """
-    if not (options := _options(groups, groups, seconds)):
+    if not (options := _options(groups, groups, seconds, in_shifts)):
         raise ConfigError("no preset fits on these GPUs; add a GPU with more memory")
-    return Choice(options, _best([option for each in groups for option in _options([each.one], groups, seconds)]))
+    alone = [option for each in groups for option in _options([each.one], groups, seconds, in_shifts)]
+    return Choice(options, _best(alone))
 
 
 def larger_preset(name: str, tokens: float) -> tuple[str, float] | None:
@@ -161,18 +164,21 @@ def _best(options: Sequence[Option]) -> Option:
     return min(options, key=lambda each: fmean(each.losses))
 
 
-def _options(groups: Sequence[MachineGroup], rivals: Sequence[MachineGroup], seconds: float) -> list[Option]:
+def _options(
+    groups: Sequence[MachineGroup], rivals: Sequence[MachineGroup], seconds: float, in_shifts: bool
+) -> list[Option]:
     options = []
     for preset in map(Preset.load, PRESETS):
         if not (members := [each for each in groups if preset.fits(each)]):
             continue
-        useful_tokens = sum(_useful_tokens(preset, members, seconds))
+        parts = [_typical_shift(preset, members)] if in_shifts else _parts_of_day(preset, members)
+        useful_tokens = sum(each.useful_tokens(seconds) for each in parts)
         losses = tuple(law.loss(preset.size, useful_tokens) for law in LAWS)
         sweeps = [each.online * seconds / preset.machine(each).sweep_s for each in members]
         option = Option(
             preset=preset,
             peers=sum(each.count for each in members),
-            online_s=seconds * max(each.online for each in members),
+            online_s=seconds * online_share(members, in_shifts),
             tokens=seconds * sum(each.count * each.online * preset.machine(each).speed for each in members),
             sweeps=(min(sweeps), max(sweeps)),
             losses=losses,
@@ -182,14 +188,33 @@ def _options(groups: Sequence[MachineGroup], rivals: Sequence[MachineGroup], sec
     return options
 
 
-def _useful_tokens(preset: Preset, groups: Sequence[MachineGroup], seconds: float) -> Iterator[float]:
-    """For each part of the day with the same members, yield the tokens with which one machine would gain as much."""
-    previous = 0.0
-    for online in sorted({each.online for each in groups}):
-        present = [preset.machine(each) for each in groups if each.online >= online]
-        speed = max(each.speed for each in present) * estimate_speedup(present, online * seconds)
-        yield (online - previous) * seconds * speed
-        previous = online
+@dataclass(frozen=True)
+class _Shift:
+    """Machines that train together for a `share` of each day, and that are all online for the fraction `online`."""
+
+    machines: Sequence[Machine]
+    share: float
+    online: float
+
+    def useful_tokens(self, seconds: float) -> float:
+        """Return the tokens with which one machine would gain as much, in a run of `seconds` of calendar time."""
+        fastest = max(each.speed for each in self.machines)
+        return self.share * seconds * fastest * estimate_speedup(self.machines, self.online * seconds)
+
+
+def _parts_of_day(preset: Preset, groups: Sequence[MachineGroup]) -> list[_Shift]:
+    """Split the day into parts with the same members, given that their hours overlap as much as possible."""
+    return [
+        _Shift([preset.machine(each) for each in groups if each.online >= end], end - start, end)
+        for start, end in pairwise([0.0, *sorted({each.online for each in groups})])
+    ]
+
+
+def _typical_shift(preset: Preset, groups: Sequence[MachineGroup]) -> _Shift:
+    """Return the mean membership of machines that take turns."""
+    online = online_share(groups, in_shifts=True)
+    machines = [replace(preset.machine(each), count=each.count * each.online / online) for each in groups]
+    return _Shift(machines, online, online)
 
 
 def _seconds_alone(groups: Sequence[MachineGroup], law: ScalingLaw, loss: float) -> float:

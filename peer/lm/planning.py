@@ -11,7 +11,7 @@ from peer.averaging.delta import SlicedModel
 from peer.averaging.matchmaker import LIMITED_SHARE
 from peer.averaging.pacing import SERVER_BITS_PER_S, BandwidthBudget
 from peer.errors import ConfigError
-from peer.lm.machines import MachineGroup
+from peer.lm.machines import MachineGroup, online_share
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.replica.state import shapes_of
@@ -87,7 +87,7 @@ class Plan:
         return [*advice, str(self.auxiliary)]
 
 
-def plan_run(run: Manifest, groups: Sequence[MachineGroup]) -> Plan:
+def plan_run(run: Manifest, groups: Sequence[MachineGroup], in_shifts: bool = False) -> Plan:
     """Return the plan of a run with the default limits on the peers' upload.
 
     The run proceeds while any peer is online. A peer that is online for half of that time counts as half a peer.
@@ -95,6 +95,7 @@ def plan_run(run: Manifest, groups: Sequence[MachineGroup]) -> Plan:
     Args:
         run: The run.
         groups: At least one group of machines.
+        in_shifts: Whether their hours are spread evenly over the day. Otherwise, they overlap as much as possible.
 
     Raises:
         ConfigError: If the run trains adapters or has no exchanges.
@@ -106,7 +107,7 @@ def plan_run(run: Manifest, groups: Sequence[MachineGroup]) -> Plan:
         )
     shapes = shapes_of(causal_lm.trained_parameters(causal_lm.build_on_meta(run.config)))
     model = SlicedModel(shapes, run.exchange.codec)
-    online = max(each.online for each in groups)
+    online = online_share(groups, in_shifts)
     online_machines = [machine_of(each, model, run.tokens_per_step) for each in groups]
     shares = [each.online / online for each in groups]
     machines = [replace(each, count=share * each.count) for each, share in zip(online_machines, shares, strict=True)]

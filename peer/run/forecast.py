@@ -36,7 +36,7 @@ class Machine:
     Attributes:
         speed: Work per second of each peer. It must be positive.
         sweep_s: Time in which each peer exchanges the whole model once, in seconds. It must be positive.
-        count: Number of such peers. It need not be whole if the machine stands for others in a sample.
+        count: Number of such peers. It is not whole if they come and go, or stand for others in a sample.
         step_s: Duration of each peer's inner steps, in seconds.
     """
 
@@ -115,7 +115,7 @@ def run_seconds(machines: Sequence[Machine], max_s: float, max_work: float = mat
 def estimate_speedup(machines: Sequence[Machine], run_s: float) -> float:
     """Return the estimated speed-up, which is below 1 if the peers exchange too rarely to help each other."""
     fastest = max(each.speed for each in machines)
-    total_weight = sum(each.count * math.sqrt(each.speed / fastest) for each in machines)
+    total_weight = max(1.0, sum(each.count * math.sqrt(each.speed / fastest) for each in machines))
 
     def efficiency(machine: Machine) -> float:
         sweeps = run_s / (machine.sweep_s + DELAY_STEPS * machine.step_s)

@@ -13,7 +13,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import chain, cycle, islice, repeat
+from itertools import chain, cycle, islice, pairwise, repeat
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -269,6 +269,12 @@ class Presence:
     def at(self, time_s: float) -> frozenset[int]:
         """Return the peers that are online at `time_s`. Events that occur exactly at `time_s` are included."""
         return frozenset(peer for peer, changes in enumerate(self._of) if _present(changes, time_s))
+
+    def online_share(self, peer: int, end_s: float) -> float:
+        """Return the fraction of the time until `end_s` during which a peer is online."""
+        changes = self._of[peer]
+        times_s = [0.0, *(change.at_s for change in changes if change.at_s < end_s), end_s]
+        return sum(end - start for start, end in pairwise(times_s) if _present(changes, start)) / end_s
 
     def between(self, start_s: float, end_s: float) -> tuple[Change, ...]:
         """Return the join and leave events that occur after `start_s` and no later than `end_s`."""

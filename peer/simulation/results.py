@@ -59,7 +59,7 @@ class Outcome:
         optimizer_bytes: Size of one peer's inner optimizer state.
         tokens: Number of tokens that all peers have trained on.
         sweeps: Mean upload per peer, in units of `peer.simulation.config.Experiment.sweep_bits`.
-        max_speedup: The peers' total speed in units of the fastest one.
+        max_speedup: The peers' total speed in units of the fastest one, counting offline peers as zero.
         forecast: The speed-up that `peer.run.forecast` predicts, or None if it does not apply.
         is_complete: Whether the run has reached its end.
     """

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, MutableSequence, Sequence
 from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
 from dataclasses import asdict, dataclass, replace
 from itertools import chain
+from operator import mul
 from pathlib import Path
 from statistics import fmean
 from typing import Any, Self
@@ -156,6 +157,12 @@ class Simulation:
         """The number of evaluations after the initial one that are due by now. The last one is due at the end."""
         return math.floor(self.completed * self.experiment.evaluations + 1e-9)
 
+    @property
+    def _online_shares(self) -> list[float]:
+        """The fraction of the run during which each peer is online."""
+        world = self.world
+        return [world.presence.online_share(at, world.run.rounds * world.round_s) for at in range(len(world.peers))]
+
     def _outcome(self, last: Point) -> Outcome:
         peers = self.world.peers
         speeds = [1 / link.step_s for link in self.world.links.peers]
@@ -171,7 +178,7 @@ class Simulation:
             optimizer_bytes=max((replica.optimizer_bytes for replica in self.algorithm.replicas.values()), default=0),
             tokens=sum(peer.tokens for peer in peers),
             sweeps=8 * last.bytes / self._sweep_bits,
-            max_speedup=sum(speeds) / max(speeds),
+            max_speedup=sum(map(mul, speeds, self._online_shares)) / max(speeds),
             forecast=self._forecast(last.seconds),
             is_complete=self.over,
         )
@@ -180,12 +187,12 @@ class Simulation:
         """Return the speed-up that an organizer would be told, unless the forecast does not cover the experiment."""
         links = self.world.links.peers
         is_limited = all(link.up_mbit < math.inf for link in links)
-        if self.experiment.algorithm != "peerloom" or self.experiment.churn or not (is_limited and seconds):
+        if self.experiment.algorithm != "peerloom" or not (is_limited and seconds):
             return None
         allowance = BandwidthBudget().allowance
         machines = [
-            Machine(1 / link.step_s, self._sweep_bits / allowance(1e6 * link.up_mbit), step_s=link.step_s)
-            for link in links
+            Machine(1 / link.step_s, self._sweep_bits / allowance(1e6 * link.up_mbit), share, link.step_s)
+            for link, share in zip(links, self._online_shares, strict=True)
         ]
         return estimate_speedup(with_auxiliary(machines) if self.world.links.auxiliaries else machines, seconds)
 

@@ -83,6 +83,22 @@ def test_eight_hours_for_three_days_equal_one_whole_day() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("shifts", "together"), [("24x{}:4h", "4x{}"), ("3x{}:4h", "{}:12h")])
+def test_machines_in_shifts_equal_fewer_machines_that_stay_longer(shifts: str, together: str) -> None:
+    found = choose_model([parse_group(shifts.format("rtx3090@20Mbit"))], DAY_S, in_shifts=True).best
+    expected = choose(1, together.format("rtx3090@20Mbit")).best
+    assert (found.online_s, found.tokens, *found.losses) == pytest.approx(
+        (expected.online_s, expected.tokens, *expected.losses)
+    )
+
+
+@pytest.mark.slow
+def test_the_recommended_run_lasts_all_day_if_the_machines_take_turns() -> None:
+    assert "--duration 168h" in forecast("--duration 7d --shifts 30xrtx4070@20Mbit:4h")
+    assert "--duration 28h" in forecast("--duration 7d 30xrtx4070@20Mbit:4h")
+
+
+@pytest.mark.slow
 def test_members_who_come_in_the_evening_count_for_less_than_those_who_stay() -> None:
     swarms = ((), ("6xrtx3090@20Mbit:6h",), ("6xrtx3090@20Mbit",))
     losses = [choose(7, "2xrtx3090@20Mbit", *each).best.losses[0] for each in swarms]

@@ -292,3 +292,8 @@ def test_change_takes_effect_at_its_own_timestamp() -> None:
     assert [presence.at(time_s) for time_s in (0.0, 1.999, 2.0, 2.999, 3.0)] == [{0, 1}, {0, 1}, {1}, {1}, {0, 1}]
     assert presence.between(2.0, 3.0) == (Change(3.0, 0, True),)
     assert presence.between(0.0, 2.0) == (Change(2.0, 0, False),)
+
+
+def test_the_online_share_of_a_peer_counts_its_visits_until_the_end(tmp_path: Path) -> None:
+    presence = Presence(trace(tmp_path, "10 2 join\n20 3 leave\n30 2 leave\n90 2 join\n200 1 leave"), 3)
+    assert [presence.online_share(peer, 100.0) for peer in range(3)] == pytest.approx([1.0, 0.3, 0.2])
