@@ -11,6 +11,9 @@ Three messages, called legs, are sent:
 
 Both sides decode the same bytes, so they apply the same delta even if the codec is lossy. All computation runs on the
 device of the weights. Only the encoded bytes pass through the host.
+
+The arithmetic uses only functions that NumPy and PyTorch have in common, from a namespace `xp` as in the array API
+standard. On the CPU it runs in NumPy, whose calls cost a fraction of PyTorch's. That dominates with small pieces.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ import hashlib
 import math
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -33,6 +36,9 @@ Buffer = bytes | bytearray | memoryview
 
 Shape = tuple[int, int]
 """Number of pieces, and number of elements in each piece."""
+
+Array = Any
+"""A NumPy array on the CPU, or a tensor on any other device."""
 
 
 class Codec(Protocol):
@@ -84,7 +90,7 @@ class Float32Codec:
 
     def reply(self, b: Tensor, encoded: Buffer, seed: bytes) -> bytes:
         """Return a − b."""
-        return _write_floats(_to_device(_read_floats(encoded), b.device).view(b.shape) - b)
+        return _write_floats(_upload(_read_floats(encoded), b.device).view(b.shape) - b)
 
     def norms(self, reply: Buffer, shape: Shape) -> list[float]:
         """Return the L2 norm of each row of the delta."""
@@ -92,13 +98,14 @@ class Float32Codec:
 
     def decode(self, reply: Buffer, shape: Shape, seed: bytes, device: torch.device) -> Tensor:
         """Return a − b."""
-        return _to_device(_read_floats(reply), device).view(shape)
+        return _upload(_read_floats(reply), device).view(shape)
 
 
 SKETCH_SIZE = 16
 """Number of values per piece from which the standard deviation σ of the difference is estimated."""
 
 SKETCH_MAX = 2**15 - 1
+MIN_SCALE = np.finfo(np.float32).tiny
 
 ROUNDING_VARIANCE = 1 / 12
 """Variance of the rounding error, in squared grid steps."""
@@ -149,55 +156,62 @@ class ModuloCodec:
         sketch_bytes = 2 * pieces * min(size, SKETCH_SIZE)
         return 4 * pieces + sketch_bytes, 4 * pieces + self.encode_bits * groups, 4 * pieces + self.reply_bits * groups
 
-    @torch.inference_mode()
+    @np.errstate(all="ignore")
     def sketch(self, b: Tensor, seed: bytes) -> bytes:
         """Return a scale for each piece, followed by a sample of the rotated values as int16."""
-        sample = _sample(_rotate(b, seed), seed)  # (pieces, SKETCH_SIZE)
-        scales = np.abs(sample).max(1, keepdims=True) / np.float32(SKETCH_MAX)
-        scales = scales.clip(min=np.finfo(np.float32).tiny)
+        sample = _sample(_rotate(b, seed), seed, b.device)  # (pieces, SKETCH_SIZE)
+        scales = np.maximum(np.abs(sample).max(1, keepdims=True) / np.float32(SKETCH_MAX), MIN_SCALE)
         rounded: NDArray[np.int16] = np.rint(sample / scales.astype(np.float64)).astype("<i2")
         return _write_floats(scales) + rounded.tobytes()
 
-    @torch.inference_mode()
+    @np.errstate(all="ignore")
     def encode(self, a: Tensor, sketch: Buffer, seed: bytes) -> bytes:
         """Return the grid step of each piece, followed by the residues. A step of 0 marks a piece that is equal."""
-        scales, payload = _split_header(sketch, len(a))
+        pieces, device = a.shape[0], a.device
+        scales, payload = _split_header(sketch, pieces)
         rotated = _rotate(a, seed)
-        theirs = np.frombuffer(payload, "<i2").reshape(len(a), -1)
+        theirs = np.frombuffer(payload, "<i2").reshape(pieces, -1)
         # Rounding both samples to the same grid makes the difference exactly zero if the weights are equal.
-        scales = scales.astype(np.float64).clip(min=np.finfo(np.float32).tiny)
-        difference = (np.rint(_sample(rotated, seed) / scales) - theirs) * scales
-        steps = self.step * np.sqrt(np.square(difference).mean(1, keepdims=True))
-        header = _write_floats(steps)
-        residues = (
-            (rotated / _to_device(_read_floats(header), a.device)[:, None]).round_().remainder_(2**self.encode_bits)
-        )
-        return header + _pack(residues.nan_to_num_(0.0), self.encode_bits)
+        scales = np.maximum(scales, MIN_SCALE).astype(np.float64)
+        difference = (np.rint(_sample(rotated, seed, device) / scales) - theirs) * scales
+        steps = (self.step * np.sqrt(_row_mean(difference * difference))).astype(np.float32)
+        xp = _namespace(rotated)
+        grid = xp.round(rotated / _to_device(np.where(steps > 0, steps, np.float32(np.inf)), device))
+        # Clipping keeps the residue: a float32 beyond these bounds is a multiple of the modulus, as they are.
+        residues = xp.asarray(grid.clip(-(2.0**30), 2.0**30), dtype=xp.int32) & (2**self.encode_bits - 1)
+        return _write_floats(steps) + _pack(residues, self.encode_bits)
 
-    @torch.inference_mode()
+    @np.errstate(all="ignore")
     def reply(self, b: Tensor, encoded: Buffer, seed: bytes) -> bytes:
         """Return the norm of each piece's delta, followed by the codes of its direction."""
-        header, payload = _split_header(encoded, len(b))
+        pieces, size = b.shape
+        header, payload = _split_header(encoded, pieces)
         steps = _to_device(header, b.device)
-        residues = _unpack(payload, self.encode_bits, (b.shape[0], b.shape[1]), b.device)
-        estimate = _posterior_mean(residues - _rotate(b, seed) / steps, 2**self.encode_bits)  # in grid steps
-        codes = (estimate > 0).int()
+        residues = _unpack(payload, self.encode_bits, (pieces, size), b.device)
+        xp = _namespace(residues)
+        offsets = xp.asarray(residues, dtype=xp.float32) - _rotate(b, seed) / steps
+        estimate = _posterior_mean(offsets, 2**self.encode_bits)  # in grid steps
+        codes = xp.asarray(estimate > 0, dtype=xp.int32)
         if self.reply_bits == 2:
-            codes = 2 * codes + (estimate.abs() > THRESHOLD * estimate.square().mean(1, keepdim=True).sqrt()).int()
-        norms = (estimate * _direction(codes, self.reply_bits)).sum(1, keepdim=True) * steps
+            squares = estimate * estimate
+            codes = 2 * codes + (squares > THRESHOLD**2 * _row_mean(squares))
+        norms = (estimate * _direction(codes, self.reply_bits)).sum(1, keepdims=True) * steps
         return _write_floats(norms) + _pack(codes, self.reply_bits)
 
     def norms(self, reply: Buffer, shape: Shape) -> list[float]:
         """Return the L2 norm of each row of the delta. A partner cannot understate it, because `decode` uses it."""
-        return [float(norm) for norm in _split_header(reply, shape[0])[0].ravel()]
+        norms: list[float] = _split_header(reply, shape[0])[0].ravel().tolist()
+        return norms
 
+    @np.errstate(all="ignore")
     def decode(self, reply: Buffer, shape: Shape, seed: bytes, device: torch.device) -> Tensor:
         """Return the delta as a float32 tensor of the given shape."""
         norms, payload = _split_header(reply, shape[0])
-        rotated = _direction(_unpack(payload, self.reply_bits, shape, device), self.reply_bits) * _to_device(
-            norms, device
-        )
-        return _hartley(rotated).mul_(_signs(shape[1], seed, device))
+        rotated = _direction(_unpack(payload, self.reply_bits, shape, device), self.reply_bits)
+        rotated *= _to_device(norms, device)
+        delta = _hartley(rotated)
+        delta *= _to_device(_hash_signs(shape[1], seed), device)
+        return _as_tensor(delta)
 
 
 CODECS: dict[str, Codec] = {"modulo": ModuloCodec(), "none": Float32Codec()}
@@ -210,87 +224,91 @@ ONE_BIT_RATIO = 4
 """Ratio of the partner's download to its upload with `ONE_BIT_CODECS`."""
 
 
-def _posterior_mean(offsets: Tensor, modulus: int) -> Tensor:
+def _posterior_mean(offsets: Array, modulus: int) -> Array:
     """Estimate a normal difference from its rounded value, which is known only modulo `modulus`.
 
     The variance of each row is measured rather than assumed, using E[cos(ω x)] = exp(−ω² σ² / 2). A row is set to zero
     if its grid was too fine, or if its step is 0.
 
     Args:
-        offsets: Tensor of shape (pieces, size), in grid steps.
+        offsets: Array of shape (pieces, size), in grid steps.
         modulus: Number of grid steps after which the offsets wrap around.
     """
+    xp = _namespace(offsets)
     omega = 2 * math.pi / modulus
-    nearest = (offsets + modulus / 2).remainder_(modulus).sub_(modulus / 2)
-    coherence = (omega * nearest).cos_().mean(1, keepdim=True)
-    variance = (-2 / omega**2 * coherence.log()).clamp(min=ROUNDING_VARIANCE)
-    has_wrapped = (nearest.abs() - modulus / 2).mul_(modulus / variance).sigmoid_()  # a probability
-    unwrapped = nearest - modulus * nearest.sign() * has_wrapped
-    return torch.where(coherence > MIN_COHERENCE, (1 - ROUNDING_VARIANCE / variance) * unwrapped, 0.0)
+    nearest = offsets - modulus * xp.round(offsets / modulus)
+    coherence = _row_mean(xp.cos(omega * nearest))
+    variance = (-2 / omega**2 * xp.log(coherence)).clip(min=ROUNDING_VARIANCE)
+    has_wrapped = 0.5 + 0.5 * xp.tanh((abs(nearest) - modulus / 2) * (modulus / 2 / variance))  # a probability
+    unwrapped = nearest - modulus * xp.sign(nearest) * has_wrapped
+    return xp.where(coherence > MIN_COHERENCE, (1 - ROUNDING_VARIANCE / variance) * unwrapped, 0.0)
 
 
-def _direction(codes: Tensor, bits: int) -> Tensor:
+def _direction(codes: Array, bits: int) -> Array:
     """Map each row of codes to a unit vector. The high bit is the sign, and a second bit selects the level."""
+    xp = _namespace(codes)
     if bits == 1:
-        return (codes - 0.5).mul_(2 / math.sqrt(codes.shape[1]))
-    levels = ((codes & 2) - 1) * (1 + (OUTER_LEVEL - 1) * (codes & 1).float())
-    return levels.div_(levels.square().sum(1, keepdim=True).sqrt())
+        return (xp.asarray(codes, dtype=xp.float32) - 0.5) * (2 / math.sqrt(codes.shape[1]))
+    levels = 1 + (OUTER_LEVEL - 1) * xp.asarray(codes & 1, dtype=xp.float32)
+    levels *= xp.asarray((codes & 2) - 1, dtype=xp.float32)
+    levels /= xp.sqrt((levels * levels).sum(1, keepdims=True))
+    return levels
+
+
+def _row_mean(rows: Array) -> Array:
+    return rows.sum(1, keepdims=True) / rows.shape[1]
 
 
 # ------------------------------------------------------------------ the random rotation
 
 
-def _rotate(rows: Tensor, seed: bytes) -> Tensor:
+def _rotate(rows: Tensor, seed: bytes) -> Array:
     """Flip the signs of random columns and apply the Hartley transform, which spreads each value over its row."""
-    return _hartley(rows * _signs(rows.shape[1], seed, rows.device))
+    return _hartley(_as_array(rows) * _to_device(_hash_signs(rows.shape[1], seed), rows.device))
 
 
-def _hartley(rows: Tensor) -> Tensor:
+def _hartley(rows: Array) -> Array:
     """Apply the orthonormal discrete Hartley transform to each row. The transform is its own inverse."""
-    spectrum: Tensor = torch.fft.fft(rows, norm="ortho")
+    spectrum = _as_array(torch.fft.fft(_as_tensor(rows), norm="ortho"))
     return spectrum.real - spectrum.imag
-
-
-def _signs(size: int, seed: bytes, device: torch.device) -> Tensor:
-    """Return `size` random values from {−1, 1}. They come from a hash, so they are the same on every machine."""
-    return _to_device(_hash_signs(size, seed), device)
 
 
 @lru_cache(maxsize=8)  # Each leg of an exchange needs the same signs, once per batch.
 def _hash_signs(size: int, seed: bytes) -> NDArray[np.int8]:
-    bits = np.unpackbits(np.frombuffer(hashlib.shake_256(b"signs" + seed).digest(math.ceil(size / 8)), np.uint8))
-    return 2 * bits[:size].astype(np.int8) - 1
+    """Return `size` random values from {−1, 1}. They come from a hash, so they are the same on every machine."""
+    digest = hashlib.shake_256(b"signs" + seed).digest(math.ceil(size / 8))
+    return 2 * np.unpackbits(np.frombuffer(digest, np.uint8), count=size).view(np.int8) - 1
 
 
-def _sample(rows: Tensor, seed: bytes) -> NDArray[np.float32]:
+def _sample(rows: Array, seed: bytes, device: torch.device) -> NDArray[np.float32]:
     """Return `SKETCH_SIZE` random columns, or all columns of a narrower matrix."""
     if rows.shape[1] > SKETCH_SIZE:
         draws = np.frombuffer(hashlib.shake_256(b"sample" + seed).digest(4 * SKETCH_SIZE), "<u4")
-        rows = rows.index_select(1, _to_device(draws.astype(np.int64) % rows.shape[1], rows.device))
-    return _check_finite(rows.cpu().numpy())
+        rows = rows[:, _to_device(draws.astype(np.int64) % rows.shape[1], device)]
+    return _check_finite(_to_host(rows))
 
 
 # ------------------------------------------------------------------ bytes
 
 
-def _pack(codes: Tensor, bits: int) -> bytes:
-    """Pack integers from [0, 2^bits) in row-major order. Each group of 8 is a little-endian number of `bits` bytes."""
-    groups = torch.nn.functional.pad(codes.flatten().int(), (0, -codes.numel() % 8)).view(-1, 8)
-    words = (groups << _shifts(8, bits, codes.device)).sum(1, keepdim=True, dtype=torch.int32)
-    packed = (words >> _shifts(bits, 8, codes.device)) & 0xFF
-    return packed.to(torch.uint8).cpu().numpy().tobytes()
+def _pack(codes: Array, bits: int) -> bytes:
+    """Pack int32 from [0, 2^bits) in row-major order. Each group of 8 is a little-endian number of `bits` bytes."""
+    words = codes.reshape(-1)
+    if padding := -words.shape[0] % 8:
+        words = _as_array(torch.nn.functional.pad(_as_tensor(words), (0, padding)))
+    for width in (bits, 2 * bits, 4 * bits):
+        words = words[::2] | (words[1::2] << width)
+    return _to_host(words).astype("<i4", copy=False).view(np.uint8).reshape(-1, 4)[:, :bits].tobytes()
 
 
-def _unpack(payload: Buffer, bits: int, shape: Shape, device: torch.device) -> Tensor:
-    """Invert `_pack`, returning an int32 tensor of the given shape."""
-    packed = _to_device(np.frombuffer(payload, np.uint8), device).view(-1, bits).int()
-    words = (packed << _shifts(bits, 8, device)).sum(1, keepdim=True, dtype=torch.int32)
-    codes: Tensor = (words >> _shifts(8, bits, device)) & (2**bits - 1)
-    return codes.flatten()[: math.prod(shape)].view(shape)
-
-
-def _shifts(count: int, bits: int, device: torch.device) -> Tensor:
-    return torch.arange(0, count * bits, bits, dtype=torch.int32, device=device)
+def _unpack(payload: Buffer, bits: int, shape: Shape, device: torch.device) -> Array:
+    """Invert `_pack`, returning an int32 array of the given shape."""
+    padded = bytes(payload) + bytes(4 - bits)
+    # Each word also reads the first bytes of the next group, which the mask removes.
+    words = np.ndarray((len(payload) // bits, 1), "<i4", padded, strides=(bits, 4))
+    shifts = np.arange(0, 8 * bits, bits, dtype=np.int32)
+    codes = (_to_device(words, device) >> _to_device(shifts, device)) & (2**bits - 1)
+    return codes.reshape(-1)[: math.prod(shape)].reshape(shape)
 
 
 def _split_header(leg: Buffer, pieces: int) -> tuple[NDArray[np.float32], memoryview]:
@@ -301,10 +319,9 @@ def _split_header(leg: Buffer, pieces: int) -> tuple[NDArray[np.float32], memory
     return header[:, None], memoryview(leg)[4 * pieces :]
 
 
-def _write_floats(values: Tensor | NDArray[np.floating]) -> bytes:
-    array = values.cpu().numpy() if isinstance(values, Tensor) else values
-    with np.errstate(over="ignore"):
-        return _check_finite(array.astype("<f4")).tobytes()
+@np.errstate(over="ignore")
+def _write_floats(values: Array) -> bytes:
+    return _check_finite(_to_host(values).astype("<f4", copy=False)).tobytes()
 
 
 def _read_floats(payload: Buffer) -> NDArray[np.float32]:
@@ -317,5 +334,28 @@ def _check_finite(values: NDArray[np.float32]) -> NDArray[np.float32]:
     return values
 
 
-def _to_device(array: NDArray[np.generic], device: torch.device) -> Tensor:
+# ------------------------------------------------------------------ arrays
+
+
+def _namespace(array: Array) -> Any:
+    return np if isinstance(array, np.ndarray) else torch
+
+
+def _as_array(tensor: Tensor) -> Array:
+    return tensor.numpy(force=True) if tensor.device.type == "cpu" else tensor
+
+
+def _as_tensor(array: Array) -> Tensor:
+    return torch.from_numpy(array) if isinstance(array, np.ndarray) else array
+
+
+def _to_host(array: Array) -> NDArray[Any]:
+    return array if isinstance(array, np.ndarray) else array.cpu().numpy()
+
+
+def _to_device(array: NDArray[Any], device: torch.device) -> Array:
+    return array if device.type == "cpu" else _upload(array, device)
+
+
+def _upload(array: NDArray[Any], device: torch.device) -> Tensor:
     return upload(torch.from_numpy(array.copy()), device)

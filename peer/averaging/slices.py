@@ -49,8 +49,10 @@ class Piece(NamedTuple):
     def view(self, tensor: Tensor) -> Tensor:
         """Return a view of shape (rows, columns) of a contiguous tensor that has the shape of the named one."""
         rows, columns = self.rows, self.columns
-        matrix = tensor.detach().view(matrix_shape(tensor.shape))
-        return matrix[rows.start : rows.stop : rows.step, columns.start : columns.stop]
+        matrix = tensor.detach() if tensor.ndim == 2 else tensor.detach().view(matrix_shape(tensor.shape))
+        row_stride, column_stride = matrix.stride()
+        offset = matrix.storage_offset() + rows.start * row_stride + columns.start * column_stride
+        return matrix.as_strided((len(rows), len(columns)), (rows.step * row_stride, column_stride), offset)
 
 
 def matrix_shape(shape: Sequence[int]) -> tuple[int, int]:
