@@ -36,6 +36,12 @@ def as_wide(matrix: Tensor) -> Tensor:
     return matrix if matrix.shape[0] <= matrix.shape[1] else matrix.mT
 
 
+def as_tall(matrix: Tensor) -> Tensor:
+    """Return a view of the matrix, transposed if necessary so that it has no more columns than rows."""
+    rows, columns = matrix.shape
+    return matrix if rows >= columns else matrix.t()
+
+
 def batch_by_shape(matrices: Mapping[Key, Tensor]) -> Iterator[list[Key]]:
     """Yield the keys of batches of matrices that have the same shape up to a transposition."""
     by_shape = defaultdict(list)
@@ -55,11 +61,11 @@ def orthogonalize(matrices: Tensor, dtype: torch.dtype) -> Tensor:
         dtype: Data type used for the computation and the result. The matrices are normalized first, so the range of
             float16 is sufficient.
     """
-    is_tall = matrices.shape[1] > matrices.shape[2]
-    norms = torch.linalg.vector_norm(matrices, dim=(1, 2), keepdim=True).clamp(min=EPSILON)
-    wide: Tensor = ((matrices.mT if is_tall else matrices) / norms).to(dtype)
+    is_wide = matrices.shape[1] < matrices.shape[2]
+    norms = torch.linalg.vector_norm(matrices, dim=(1, 2), keepdim=True).clamp_(min=EPSILON)
+    tall: Tensor = ((matrices.mT if is_wide else matrices) / norms).to(dtype)
     a, b, c = COEFFICIENTS
     for _ in range(STEPS):
-        gram = wide @ wide.mT
-        wide = torch.baddbmm(wide, torch.baddbmm(gram, gram, gram, beta=b, alpha=c), wide, beta=a)
-    return wide.mT if is_tall else wide
+        gram = torch.bmm(tall.mT, tall)  # For small matrices, a CPU computes XᵀX twice as fast as XXᵀ.
+        tall = torch.baddbmm(tall, tall, torch.baddbmm(gram, gram, gram, beta=b, alpha=c), beta=a)
+    return tall.mT if is_wide else tall

@@ -26,7 +26,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from peer.replica.orthogonalization import as_wide, batch_by_shape, is_hidden_matrix, orthogonalize
+from peer.replica.orthogonalization import as_tall, batch_by_shape, is_hidden_matrix, orthogonalize
 from peer.replica.precision import matmul_dtype
 from peer.replica.scratch import Scratch
 from peer.replica.state import State, SuppressOutOfMemory, is_statistic, l2_norm
@@ -74,7 +74,7 @@ def outer_step(
         for name, anchor, direction in zip(names, anchors, directions, strict=False):
             weight = remaining.pop(name)
             _step_tensor(weight, anchor, rate, 0.0, scratch)
-            as_wide(weight).add_(direction, alpha=momentum)
+            as_tall(weight).add_(direction, alpha=momentum)
             if anchor is not state.anchor[name]:
                 state.anchor[name].copy_(anchor)
     for name, weight in remaining.items():
@@ -96,8 +96,8 @@ def _step_tensor(weights: Tensor, anchors: Tensor, rate: float, momentum: float,
 
 
 def _orthogonalize_updates(weights: Sequence[Tensor], anchors: Sequence[Tensor]) -> Tensor:
-    """Return the polar factors of some local updates at the same norms, with shape (count, short side, long side)."""
-    updates = torch.stack([as_wide(weight - anchor) for weight, anchor in zip(weights, anchors, strict=True)])
+    """Return the polar factors of some local updates at the same norms, with shape (count, long side, short side)."""
+    updates = torch.stack([as_tall(weight - anchor) for weight, anchor in zip(weights, anchors, strict=True)])
     directions = orthogonalize(updates.nan_to_num_(0.0, 0.0, 0.0), matmul_dtype(updates.device)).float()
     norms, lengths = (torch.linalg.vector_norm(each, dim=(1, 2), keepdim=True) for each in (updates, directions))
     return directions.mul_(norms / lengths).nan_to_num_(0.0, 0.0, 0.0)

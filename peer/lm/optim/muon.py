@@ -9,7 +9,7 @@ import torch
 
 from peer.lm.optim.adamw import MatrixOptimizer
 from peer.lm.optim.config import InnerConfig
-from peer.replica.orthogonalization import as_wide, batch_by_shape, orthogonalize
+from peer.replica.orthogonalization import as_tall, batch_by_shape, orthogonalize
 from peer.replica.precision import matmul_dtype
 from peer.replica.state import Tensors
 
@@ -37,15 +37,17 @@ class Muon(MatrixOptimizer):
     def _step_batch(self, weights: list[Any], lr: float) -> None:
         """Update a batch of matrices that have the same shape up to a transposition."""
         momentum = self.param_groups[0]["momentum"]
-        for weight in weights:
-            if not self.state[weight]:
-                self.state[weight]["momentum_buffer"] = torch.zeros_like(weight)
-        buffers = [self.state[weight]["momentum_buffer"] for weight in weights]
+        states = [self.state[weight] for weight in weights]
+        for weight, state in zip(weights, states, strict=True):
+            if not state:
+                state["momentum_buffer"] = torch.zeros_like(weight)
+        buffers = [state["momentum_buffer"] for state in states]
         gradients = [weight.grad for weight in weights]
         torch._foreach_lerp_(buffers, gradients, 1 - momentum)
-        updates = torch.stack([as_wide(each) for each in gradients])
-        torch._foreach_lerp_(updates.unbind(), [as_wide(each) for each in buffers], momentum)  # Nesterov
+        updates = torch.stack([as_tall(each) for each in torch._foreach_lerp(gradients, buffers, momentum)])  # Nesterov
         updates = orthogonalize(updates, matmul_dtype(updates.device))
         scale = 0.2 * math.sqrt(max(weights[0].shape))
-        torch._foreach_mul_(weights, 1 - lr * self.param_groups[0]["weight_decay"])
-        torch._foreach_add_([as_wide(each) for each in weights], updates.unbind(), alpha=-lr * scale)
+        decay = 1 - lr * self.param_groups[0]["weight_decay"]
+        # A Python scalar would be wrapped in a new tensor for each matrix.
+        torch._foreach_mul_(weights, torch.tensor(decay, dtype=torch.float32, device="cpu"))
+        torch._foreach_add_([as_tall(each) for each in weights], updates.unbind(), alpha=-lr * scale)
