@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 
+from torch.autograd import profiler
 from torch.profiler import record_function
 
 
 @contextmanager
 def profiled(name: str) -> Iterator[None]:
-    """Label a block or a decorated function as "peer::NAME". Without a profiler, a range takes a few microseconds.
+    """Label a block or a decorated function as "peer::NAME". Without a profiler, nothing is recorded.
 
     Unlike `record_function` itself, the decorator can be entered by several threads at once.
     """
-    with record_function(f"peer::{name}"):
+    with record_function(f"peer::{name}") if profiler._is_profiler_enabled else nullcontext():
         yield

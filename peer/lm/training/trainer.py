@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from functools import cache
@@ -11,7 +12,7 @@ from threading import Thread
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from peer.errors import Cancelled, ConfigError, OutOfMemory, PeerError
 from peer.events import TaskInfo
@@ -36,6 +37,9 @@ PROVEN_STEPS = 2
 """After this many steps, all state has been allocated, so only another program can cause a lack of GPU memory."""
 
 MEMORY_RETRY_S = 1.0
+
+CLIP_EPSILON = 1e-6
+"""Added to the norm of the gradients, as in `torch.nn.utils.clip_grad_norm_`."""
 
 VALIDATION_BATCH_TOKENS, MIN_VALIDATION_BATCHES = 1024, 4
 """Target size of a validation batch (in tokens) and the minimum number of validation batches.
@@ -200,14 +204,20 @@ class Trainer:
 
 def clip_gradients(weights: list[Tensor], max_norm: float) -> None:
     """Clip the norm of the gradients. If the norm is not finite, the gradients are set to zero."""
-    norm = nn.utils.clip_grad_norm_(weights, max_norm)
-    # A single bad batch must not corrupt the weights. On a GPU, the mask is applied unconditionally, because
-    # branching on the norm would force a host synchronization.
-    if norm.device.type != "cpu" or not norm.isfinite():
+    gradients = [gradient for weight in weights if (gradient := weight.grad) is not None]
+    if not gradients:
+        return
+    norm = torch.linalg.vector_norm(torch.stack(torch._foreach_norm(gradients)))
+    # On a GPU, every operation is applied unconditionally, because branching on the norm would force a host
+    # synchronization.
+    known_norm = float(norm) if norm.device.type == "cpu" else math.nan
+    if known_norm + CLIP_EPSILON <= max_norm:
+        return
+    torch._foreach_mul_(gradients, (max_norm / (norm + CLIP_EPSILON)).clamp_(max=1.0))
+    if not math.isfinite(known_norm):  # A single bad batch must not corrupt the weights.
         is_bad = ~norm.isfinite()
-        for weight in weights:
-            if weight.grad is not None:
-                weight.grad.masked_fill_(is_bad, 0.0)
+        for gradient in gradients:
+            gradient.masked_fill_(is_bad, 0.0)
 
 
 class ValidationSet:
