@@ -163,12 +163,14 @@ class MemberList:
     @property
     def trainers(self) -> list[Member]:
         """The members in `live` that are not auxiliary peers."""
-        return [member for member in self.live if not self.is_auxiliary(member.peer_id)]
+        auxiliaries = self.amendment.access.auxiliaries
+        return [member for member in self.live if member.peer_id not in auxiliaries]
 
     @property
     def auxiliaries(self) -> list[Member]:
         """The other auxiliary peers that are live."""
-        return [member for member in self.live if self.is_auxiliary(member.peer_id)] if self._auxiliary_ids else []
+        ids = self._auxiliary_ids
+        return [member for member in self.live if member.peer_id in ids] if ids else []
 
     def is_auxiliary(self, peer_id: str) -> bool:
         """Return whether the organizer has appointed a peer as an auxiliary peer. Such a peer is not in the quorum."""
@@ -191,7 +193,9 @@ class MemberList:
 
     @property
     def _admitted(self) -> list[Member]:
-        return [member for member in self._sample.live(self.now()) if self.amendments.check(member.peer_id) is None]
+        access = self.amendment.access
+        live = self._sample.live(self.now())
+        return live if access.is_open else [member for member in live if access.check(member.peer_id) is None]
 
     @property
     def knows_all(self) -> bool:

@@ -62,6 +62,11 @@ class AccessList:
         """The names of the members whose invitations are valid, keyed by peer id."""
         return {peer_id: name for peer_id, name in self.invited.items() if peer_id not in self.blocked}
 
+    @property
+    def is_open(self) -> bool:
+        """Whether the list excludes nobody."""
+        return not (self.blocked or self.is_invitation_only)
+
     def check(self, peer_id: str) -> Refusal | None:
         """Return a refusal if the list excludes a peer, or None otherwise."""
         if peer_id in self.blocked and peer_id in self.auxiliaries:
