@@ -15,14 +15,15 @@ from tests.simulation.tiny_world import tiny_run
 SIZES = {"num_hidden_layers": 1, "hidden_size": 16, "intermediate_size": 24, "head_dim": 8, "vocab_size": 64}
 HEADS = {"num_attention_heads": 2, "num_key_value_heads": 2}
 QWEN = Manifest.preset("gpt-10m").config | SIZES | HEADS | {"bos_token_id": 0, "eos_token_id": 0}
+GROUPED = QWEN | {"num_hidden_layers": 2, "num_attention_heads": 4, "tie_word_embeddings": False}
 DYNAMIC_ROPE = QWEN | {"rope_parameters": {"rope_type": "dynamic", "factor": 2.0, "rope_theta": 1e4}}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "peers", "is_traced"),
-    [(QWEN, 1, True), (QWEN, 3, True), (tiny_run().config, 2, True), (DYNAMIC_ROPE, 1, False)],
-    ids=["one peer", "three peers", "tied weights", "data-dependent control flow"],
+    [(QWEN, 1, True), (QWEN, 3, True), (GROUPED, 2, True), (tiny_run().config, 2, True), (DYNAMIC_ROPE, 1, False)],
+    ids=["one peer", "three peers", "grouped-query attention", "tied weights", "data-dependent control flow"],
 )
 def test_eager_and_traced_passes_equal_ordinary_backward_passes(
     config: dict[str, Any], peers: int, is_traced: bool
@@ -30,6 +31,8 @@ def test_eager_and_traced_passes_equal_ordinary_backward_passes(
     batched = BatchedGradients(causal_lm.build_model(config, 99), eager_calls=1)
     for call in range(3):  # eager, while tracing, and with other weights and tokens than those of the trace
         models = [causal_lm.build_model(config, call * peers + peer) for peer in range(peers)]
+        for seed, scale in enumerate(each for model in models for each in model.parameters() if each.ndim == 1):
+            scale.detach().uniform_(0.5, 1.5, generator=torch.Generator().manual_seed(seed))
         windows = torch.randint(64, (peers, 2, 9), generator=torch.Generator().manual_seed(call))
         losses = batched([causal_lm.trained_parameters(model) for model in models], windows)
         for model, batch, loss in zip(models, windows, losses, strict=True):
