@@ -313,8 +313,9 @@ def _unpack(payload: Buffer, bits: int, shape: Shape, device: torch.device) -> A
 
 def _split_header(leg: Buffer, pieces: int) -> tuple[NDArray[np.float32], memoryview]:
     """Split a leg into its non-negative float32 header of shape (pieces, 1) and the remaining bytes."""
-    header = _read_floats(leg[: 4 * pieces])
-    if (header < 0).any():
+    header = np.frombuffer(leg, "<f4", pieces)
+    if not all(0 <= value < math.inf for value in header.tolist()):
+        _check_finite(header)
         raise ProtocolError("malformed", "the partner sent a negative scale")
     return header[:, None], memoryview(leg)[4 * pieces :]
 
@@ -342,7 +343,7 @@ def _namespace(array: Array) -> Any:
 
 
 def _as_array(tensor: Tensor) -> Array:
-    return tensor.numpy(force=True) if tensor.device.type == "cpu" else tensor
+    return tensor.numpy() if tensor.is_cpu else tensor
 
 
 def _as_tensor(array: Array) -> Tensor:

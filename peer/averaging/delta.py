@@ -222,7 +222,6 @@ class Delta:
                 target = piece.view(weights[piece.name])
                 target.add_(row.view_as(target), alpha=factor)
 
-    @torch.inference_mode()
     def _decode(self, number: int, batch: Batch, part: Buffer, device: torch.device) -> Tensor:
         if (rows := self._decoded.pop(number, None)) is None:
             rows = batch.codec.decode(part, batch.shape, self._seed, device)

@@ -205,9 +205,11 @@ class MemberList:
     @property
     def count(self) -> int:
         """The number of other live members that train. It is an estimate if only a sample of them is tracked."""
-        live, admitted = len(self.live), len(self._admitted)
-        compatible_share = live / admitted if admitted else 1.0
-        count = live if self.knows_all else max(live, round(compatible_share * (self._size.size - 1)))
+        admitted = self._admitted
+        size = self._size
+        live = sum(member.version.is_compatible for member in admitted)
+        compatible_share = live / len(admitted) if admitted else 1.0
+        count = live if size.is_counted else max(live, round(compatible_share * (size.size - 1)))
         return count - len(self.auxiliaries)
 
     @property
@@ -375,9 +377,10 @@ class MemberList:
 
     def is_possible(self, summary: StateSummary) -> bool:
         """Return whether the time since the run's signed start allows the round and the token count of a summary."""
-        start_s = self._run.start_s(self.amendment)
+        if not (start_s := self._run.start_s(self.amendment)):
+            return True
         needed_s = self._run.min_seconds(self.amendment, summary.round, summary.tokens)
-        return not start_s or needed_s <= max(0.0, self.now() - start_s) + CLOCK_SLACK_S
+        return needed_s <= max(0.0, self.now() - start_s) + CLOCK_SLACK_S
 
     async def refresh_amendment(self) -> bool:
         """Fetch the amendment from other peers and return whether it changed."""
