@@ -109,7 +109,7 @@ def test_every_command_of_the_readme_and_the_package_example_work(tmp_path: Path
     )
     readme = re.sub(r"rounds=\d+, round_seconds=\d+", "rounds=2, round_seconds=0.1", readme)
     sections = {text.partition("\n")[0]: text for text in readme.replace("home=", "lan=False, home=").split("\n## ")}
-    homes = {"Start a run": "ann", "Join a run": "ben"}
+    homes = {"Train with friends": "ann", "Join a run": "ben"}
     (tmp_path / "chats.jsonl").write_text('{"prompt": "What is 6 times 7?", "completion": "42"}\n' * 300)
     with closing(Shell(tmp_path)) as shell:
         shell.environment |= {"HOME": str(tmp_path), "HF_ASSETS_CACHE": str(tmp_path / "assets")}
@@ -118,7 +118,7 @@ def test_every_command_of_the_readme_and_the_package_example_work(tmp_path: Path
             for step in steps(sections[heading]):
                 home = f" --home {homes[heading]}" if heading in homes else ""
                 output += shell.run(Step(step.command.partition(" #")[0] + home, step.file, step.text))
-            if heading != "Start a run":
+            if heading != "Train with friends":
                 shell.stop_peers()
         shell.run(Step("python package.py"))
     assert re.search(r"\n  The.{20}", output) and "peer doctor" in output  # the end of `peer swarm`

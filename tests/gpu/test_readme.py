@@ -21,7 +21,7 @@ from tests.support.tiny_llama import save_tiny_llama
 README = (ROOT / "README.md").read_text()
 SECTIONS = {text.partition("\n")[0]: text for text in README.split("\n## ")}
 
-TESTED_SECTIONS = {"Install", "Join a run", "Start a run", "Fine-tune with LoRA", "Use the library"}
+TESTED_SECTIONS = {"Try it", "Join a run", "Train with friends", "Fine-tune with friends", "Wrap your own loop"}
 MENTIONED = {
     "peer benchmark": "peer benchmark --model gpt-nano",
     "peer doctor": "peer doctor",
@@ -36,7 +36,7 @@ MENTIONED = {
 
 def test_no_command_is_forgotten() -> None:
     assert {heading for heading, text in SECTIONS.items() if any(steps(text))} == TESTED_SECTIONS
-    assert set(re.findall(r"`(peer [^`]+)`", README)) <= {*MENTIONED, *(each.command for each in section("Install"))}
+    assert set(re.findall(r"`(peer [^`]+)`", README)) <= {*MENTIONED, *(each.command for each in section("Try it"))}
 
 
 def section(heading: str) -> list[Step]:
@@ -69,7 +69,7 @@ def run_section(shell: Shell, heading: str, stand_ins: dict[str, str], suffix: s
 @pytest.mark.realtime
 def test_three_peers_on_a_card_with_a_desktop_end_on_one_model(tmp_path: Path) -> None:
     with shell_on("desktop", tmp_path) as shell:
-        output = run_section(shell, "Install", {"peer swarm": "peer swarm --run tiny.toml --rounds 4 --home demo"})
+        output = run_section(shell, "Try it", {"peer swarm": "peer swarm --run tiny.toml --rounds 4 --home demo"})
         assert MACHINES["desktop"].name in output
         for home in ("demo/peer-1", "demo/peer-2", "demo/peer-3"):
             assert not shell.events(home, "pause")
@@ -91,7 +91,7 @@ def test_a_run_is_started_and_joined_on_a_full_card_under_wsl2(tmp_path: Path) -
     machine = replace(MACHINES["wsl2"], desktop_bytes=7 * GIB + 200 * MIB, pinnable_bytes=0)
     with shell_on(machine, tmp_path) as shell:
         shell.run(Step("peer run new signed.toml --run tiny.toml --home ann"))
-        run_section(shell, "Start a run", {"--model gpt-125m --duration 1d": "--run signed.toml"}, " --home ann")
+        run_section(shell, "Train with friends", {"--model gpt-125m --duration 1d": "--run signed.toml"}, " --home ann")
         run_section(shell, "Join a run", {}, " --home ben")
         shell.run(Step(MENTIONED["peer run forecast"]))
         assert "peerloom:" in shell.run(Step(MENTIONED["peer run invite NAME"]))
@@ -111,7 +111,7 @@ def test_two_peers_fine_tune_in_float16_on_two_t4s(tmp_path: Path) -> None:
     stand_ins = {"hf:HuggingFaceTB/SmolLM2-135M-Instruct": "base --rounds 1000", "my-lora": "ann"}
     with shell_on("two-t4", tmp_path) as shell:
         assert "42" in shell.run(Step(MENTIONED["peer preview"]))
-        run_section(shell, "Fine-tune with LoRA", stand_ins)
+        run_section(shell, "Fine-tune with friends", stand_ins)
         shell.run(Step(MENTIONED["peer join LINK --data FILE"] + " --device twin:1"))
         for home, device in (("ann", "twin"), ("ben", "twin:1")):
             start = shell.events(home, "start")[0]
@@ -137,7 +137,7 @@ def test_the_library_script_trains_on_an_amd_card(tmp_path: Path) -> None:
         "randn(256, 1)": "randn(256, 1, device='twin')",
     }
     with shell_on("amd", tmp_path) as shell:
-        run_section(shell, "Use the library", stand_ins)
+        run_section(shell, "Wrap your own loop", stand_ins)
         shell.run(Step("python train.py"))
         assert re.search(r"Radeon.* in float16", shell.run(Step(MENTIONED["peer doctor"])))
         assert shell.events("my-net", "stop")[0]["reason"] == "finished"
