@@ -12,6 +12,7 @@ been recorded.
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import textwrap
@@ -45,12 +46,143 @@ class Chart(NamedTuple):
 
 def table(report: Result) -> str:
     """Return a report as the benchmark prints it, with its notes and failed checks."""
-    remarks = [*report["notes"], *(f"**Failed check:** {each}" for each in report["failures"])]
-    parts = [wrap(f"{report['title']}:"), markdown(report["columns"], report["rows"]), bullets(remarks)]
-    return "\n\n".join(filter(None, parts))
+    title = wrap(f"{report['title']}:")
+    return paragraphs(title, markdown(report["columns"], report["rows"]), remarks(report))
 
 
-FIGURES: dict[str, Callable[..., str | Chart]] = {each.__name__: each for each in (table,)}
+def grid(comparison: Result) -> str:
+    """Return the losses of `peer simulate compare`."""
+    columns = {
+        "run": ("label", ""),
+        "parameters": ("parameters", ","),
+        "tokens": ("tokens", ",.0f"),
+        "sweeps": ("sweeps", ",.0f"),
+        "validation loss": ("heldout_average", ".3f"),
+        "difference, %": ("difference_percent", "+.1f"),
+    }
+    rows = [
+        row
+        | {"parameters": row["model_bytes"] // 4}
+        | {key: row[key] or None for key in ("sweeps", "difference_percent")}
+        for row in comparison["runs"]
+    ]
+    return markdown(columns, rows)
+
+
+def real_daemons(report: Result) -> str:
+    """Return the unequal swarm of home_swarm.py, after its baselines."""
+    *alone, swarm, _simulated = report["rows"]
+    rows = [row | {"run": f"the fastest machine, for {row['speedup']} times as long"} for row in alone]
+    rows[0]["run"] = "the fastest machine"
+    rows.append(swarm | {"run": "**with seven peers at ½ to ⅛ of its speed**"})
+    columns = {
+        f"real daemons, {swarm['parameters'] / 1000:.0f} thousand parameters": ("run", ""),
+        "sweeps": ("sweeps", ".0f"),
+        "validation loss": ("loss", ".3f"),
+        "speed-up": ("speedup", ".1f"),
+    }
+    return paragraphs(markdown(columns, [row | {"sweeps": row["sweeps"] or None} for row in rows]), remarks(report))
+
+
+def weeks(*reports: Result) -> str:
+    """Return one table for several sets of weeks."""
+    rows = [row | {"title": report["title"]} for report in reports for row in report["rows"]]
+    return paragraphs(markdown({"": ("title", ""), **reports[0]["columns"]}, rows), *map(remarks, reports))
+
+
+def codec_yield(report: Result) -> str:
+    """Return the first part of exchange.py."""
+    return paragraphs(markdown(report["columns"], [row for row in report["rows"] if "yield" in row]), remarks(report))
+
+
+def codec_cost(report: Result) -> str:
+    """Return the second part of exchange.py."""
+    return markdown(report["columns"], [row for row in report["rows"] if "yield" not in row])
+
+
+def attacks(report: Result) -> str:
+    """Return the attacks of poison.py that raise the loss by more than 1%, the backdoor, and the others' names."""
+    rows = {row["attack"]: row for row in report["rows"] if not row["attack"].startswith("none")}
+    backdoor = rows.pop("backdoor")
+    stopped = [name for name, row in rows.items() if row["change"] is not None and row["change"] <= 0.01]
+    return paragraphs(
+        "**These attacks get through:**",
+        attack_costs({"rows": [row for name, row in rows.items() if name not in stopped]}),
+        wrap(
+            f"**A backdoor** changes the validation loss by {backdoor['change']:+.1%}, and the loss on its own text "
+            f"from {report['rows'][0]['backdoor']:.2f} to {backdoor['backdoor']:.2f}."
+        ),
+        wrap(f"The other attacks raise the loss by at most 1%: {'; '.join(stopped)}."),
+        bullets([f"**An honest peer is distrusted:** {row['attack']}" for row in report["rows"] if row["distrusted"]]),
+    )
+
+
+def attack_costs(report: Result) -> str:
+    """Return what each attack of poison.py costs, with the worst last."""
+    columns = {"attack": ("attack", ""), "change in loss": ("cost", ""), "named by an alarm": ("is_named", "")}
+    changes = {row["attack"]: math.inf if row["change"] is None else row["change"] for row in report["rows"]}
+    rows = [
+        row | {"cost": f"{row['change']:+.1%}" if changes[row["attack"]] < 1 else "**the model is destroyed**"}
+        for row in report["rows"]
+        if not row["attack"].startswith("none")
+    ]
+    return markdown(columns, sorted(rows, key=lambda row: changes[row["attack"]]))
+
+
+def hivemind(report: Result) -> str:
+    """Return the best setting of each method on each network of library.py."""
+    target = float(re.findall(r"loss ([\d.]+)", report["title"])[0])
+    best: dict[tuple[str, str], Row] = {}
+    for row in sorted(report["rows"], key=lambda row: (row["loss"] > target, row["seconds"])):
+        best.setdefault((row["network"], row["method"]), row)
+    return table({**report, "rows": [row for row in report["rows"] if row in best.values()]})
+
+
+def checkpoints(report: Result) -> str:
+    """Return the part "checkpoint" of state.py."""
+    columns = {
+        "operation": ("operation", ""),
+        "training waits, s": ("stall_s", ".1f"),
+        "relative to `torch.save`": ("stall_ratio", ".2f"),
+        "additional CPU memory, GB": ("extra_gb", ".2f"),
+    }
+    return markdown(columns, report["rows"])
+
+
+def membership(report: Result) -> str:
+    """Return the result of scale.py, with one column for each size."""
+    metrics = {
+        "Traffic per peer in each direction (bytes/s)": ("sent", ",.0f"),
+        "DHT requests per peer per second": ("messages", ".2f"),
+        "Traffic for the busiest key (bytes/s)": ("busiest_key", ",.0f"),
+        "Records per sample": ("known", ".0f"),
+        "Partner found within two offers": ("partner_found", ".1%"),
+        "Mixing relative to a uniformly random partner": ("mixing", ".3f"),
+        "Error of the size estimate": ("size_error", ".1%"),
+        "Time until 10 peers have discovered a new peer (s)": ("known_after_s", ".0f"),
+        "Time until a dead peer is removed from all member lists (s)": ("forgotten_after_s", ".0f"),
+    }
+    sizes = {f"{row['peers']:,} peers": row for row in report["rows"]}
+    rows = [
+        {"Metric": name} | {size: cell(row[key], form) for size, row in sizes.items()}
+        for name, (key, form) in metrics.items()
+    ]
+    return markdown({heading: (heading, "") for heading in rows[0]}, rows)
+
+
+FIGURES: dict[str, Callable[..., str | Chart]] = {
+    "table": table,
+    "grid": grid,
+    "real_daemons": real_daemons,
+    "weeks": weeks,
+    "codec_yield": codec_yield,
+    "codec_cost": codec_cost,
+    "attacks": attacks,
+    "attack_costs": attack_costs,
+    "hivemind": hivemind,
+    "checkpoints": checkpoints,
+    "membership": membership,
+}
 
 
 # ---------------------------------------------------------------- Markdown
@@ -68,9 +200,21 @@ def cell(value: object, form: str) -> str:
     """Format a value for a table."""
     if value is None:
         return ""
+    if isinstance(value, list):
+        return ", ".join(cell(each, form) for each in value)
     if isinstance(value, bool):
         return "yes" if value else "no"
     return format(value, form).replace("|", "\\|")
+
+
+def remarks(report: Result) -> str:
+    """Return a list of a report's notes and failed checks."""
+    return bullets([*report["notes"], *(f"**Failed check:** {each}" for each in report["failures"])])
+
+
+def paragraphs(*parts: str) -> str:
+    """Join the parts that are not empty."""
+    return "\n\n".join(filter(None, parts))
 
 
 def bullets(lines: Sequence[str]) -> str:
@@ -118,7 +262,7 @@ def generate_page(page: Path, root: Path) -> dict[Path, str]:
             files[picture] = figure.svg
             figure = f"![{figure.description}]({os.path.relpath(picture, page.parent)})"
         sources = "<br>\n".join(source(each, os.path.relpath(path, page.parent)) for path, each in records.items())
-        return "\n\n".join([block["marker"], figure, sources, "<!-- end -->"])
+        return paragraphs(block["marker"], figure, sources, "<!-- end -->")
 
     files[page] = BLOCK.sub(replace, page.read_text())
     return files

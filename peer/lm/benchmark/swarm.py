@@ -26,7 +26,7 @@ STEP_S = 0.3
 """Steps are padded to this duration, so that any device exchanges about as often per step as the CPUs did."""
 
 LOSS_BAND = (1.70, 1.78)
-"""The final validation loss in nats per byte. See "The benchmark" in docs/results.md for the measurements."""
+"""The final validation loss in nats per byte, around that of `peer benchmark --device cpu`."""
 
 POLL_S = 0.2
 
