@@ -14,6 +14,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -50,6 +52,11 @@ T = TypeVar("T")
 VALIDATION_TOKENS = 1024
 """Size of the validation set that each peer uses for its own decisions."""
 
+MEMORY_FOLDER = "/dev/shm"
+MAX_BYTES_IN_MEMORY = 2**24
+MIN_FREE_BYTES = 2**32
+"""The homes are in memory if all peers' models together are this small, and if the folder has this much room."""
+
 _ORGANIZER = Identity(bytes(32))
 
 
@@ -75,7 +82,8 @@ class VirtualSwarm:
         self._running: list[asyncio.Future[None]] = []
         self._mixing: list[asyncio.Future[None]] = []
         self._resources = ExitStack()
-        folder = Path(self._resources.enter_context(TemporaryDirectory(prefix="peer-simulate-")))
+        parent = _find_memory_folder(len(world.peers) * world.model_bytes)
+        folder = Path(self._resources.enter_context(TemporaryDirectory(prefix="peer-simulate-", dir=parent)))
         self._resources.enter_context(_quiet_logging())
         self._runner = self._resources.enter_context(VirtualRunner(world.run.seed))
         # Only a run on different data depends on all peers being there from the start.
@@ -352,6 +360,13 @@ class _ValidationLoss:
 
     def __call__(self) -> float:
         return mean_loss(self._model, self._batches, self._device)
+
+
+def _find_memory_folder(models_bytes: int) -> str | None:
+    """Return a folder in memory for the homes of tiny peers, since all of them stop while one waits for the disk."""
+    if models_bytes > MAX_BYTES_IN_MEMORY or "TMPDIR" in os.environ or not os.access(MEMORY_FOLDER, os.W_OK):
+        return None
+    return MEMORY_FOLDER if shutil.disk_usage(MEMORY_FOLDER).free >= MIN_FREE_BYTES else None
 
 
 @contextmanager
