@@ -16,7 +16,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from peer.lm.models import causal_lm
 from peer.lm.models.loss import causal_attention, is_plain_decoder
 from peer.replica.state import Tensors
-from peer.simulation import stacked_decoder
+from peer.simulation.stacked_decoder import StackedDecoder, is_supported
 
 EAGER_CALLS = 64
 """Number of eager calls with one batch shape before it is traced. Tracing takes about as long as this many calls."""
@@ -33,8 +33,8 @@ class BatchedGradients:
 
     With a tiny model, half of the time of an eager pass is spent in transformers, `vmap` and autograd. Passes with a
     frequent batch shape are therefore traced into a flat sequence of the same operators. Architectures whose control
-    flow may depend on the data always run eagerly. Tiny models of the presets' architecture use
-    `peer.simulation.stacked_decoder` in place of transformers and `vmap`.
+    flow may depend on the data always run eagerly. The presets' architecture needs no trace, because it has its own
+    implementation in `peer.simulation.stacked_decoder`.
 
     Args:
         model: The architecture. Its own weights are not used.
@@ -49,7 +49,7 @@ class BatchedGradients:
         self._eager_calls = eager_calls
         self._names = list(causal_lm.trained_parameters(model))
         self._can_trace = is_plain_decoder(model) and model.num_parameters() <= MAX_TRACED_PARAMETERS
-        self._is_stacked = self._can_trace and stacked_decoder.is_supported(model)
+        self._is_stacked = self._can_trace and is_supported(model)
         self._calls = Counter[torch.Size]()
         self.traces: dict[torch.Size, Callable[[list[Tensor], Tensor], Gradients]] = {}
 
@@ -62,6 +62,8 @@ class BatchedGradients:
             windows: Token ids of shape (peers, batch, sequence_length + 1).
         """
         copies = [[peer[name] for peer in peers] for name in self._names]
+        if self._is_stacked:
+            return self._run_stacked(dict(zip(self._names, copies, strict=True)), windows)
         weights = [torch.stack(each) if len(peers) > 1 else each[0].detach() for each in copies]
         if self._can_trace and self._calls[windows.shape] == self._eager_calls:
             self._trace(weights, windows)
@@ -71,6 +73,14 @@ class BatchedGradients:
             parts = [gradient] * len(peers) if gradient is None or len(peers) == 1 else gradient.unbind()
             for parameter, part in zip(parameters, parts, strict=True):
                 parameter.grad = part
+        return losses.tolist()
+
+    def _run_stacked(self, copies: dict[str, list[Tensor]], windows: Tensor) -> list[float]:
+        weights = {name: torch.stack(parameters) for name, parameters in copies.items()}
+        losses, gradients = StackedDecoder(self._model, weights, windows).differentiate()
+        for name, parameters in copies.items():
+            for parameter, gradient in zip(parameters, gradients[name].unbind(), strict=True):
+                parameter.grad = gradient
         return losses.tolist()
 
     def _trace(self, weights: list[Tensor], windows: Tensor) -> None:
@@ -91,11 +101,7 @@ class BatchedGradients:
         with torch.enable_grad(), ExitStack() as contexts:
             if is_plain_decoder(self._model):
                 contexts.enter_context(causal_attention(self._model.config, windows.shape[-1] - 1))
-            if self._is_stacked:
-                stacks = [weight[None] for weight in weights] if len(windows) == 1 else weights
-                named = dict(zip(self._names, stacks, strict=True))
-                losses = stacked_decoder.stacked_losses(self._model, named, windows)
-            elif len(windows) == 1:
+            if len(windows) == 1:
                 losses = self._loss(weights, windows[0])[None]
             else:
                 # The fused attention kernels have no `vmap` batching rules on some devices.

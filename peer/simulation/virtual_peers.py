@@ -38,7 +38,7 @@ As long as the number of peers does not exceed this value, each peer reads the s
 size.
 """
 
-CHUNK_TOKENS = 4096
+CHUNK_TOKENS = 2048
 """Target number of tokens per batched forward pass, summed over peers. Larger batches do not fit in the CPU cache."""
 
 

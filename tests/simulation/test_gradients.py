@@ -15,17 +15,24 @@ from tests.simulation.tiny_world import tiny_run
 SIZES = {"num_hidden_layers": 1, "hidden_size": 16, "intermediate_size": 24, "head_dim": 8, "vocab_size": 64}
 HEADS = {"num_attention_heads": 2, "num_key_value_heads": 2}
 QWEN = Manifest.preset("gpt-10m").config | SIZES | HEADS | {"bos_token_id": 0, "eos_token_id": 0}
-GROUPED = QWEN | {"num_hidden_layers": 2, "num_attention_heads": 4, "tie_word_embeddings": False}
+UNTIED = QWEN | {"num_hidden_layers": 2, "head_dim": 6, "tie_word_embeddings": False}
+GROUPED = QWEN | {"num_attention_heads": 4}
 DYNAMIC_ROPE = QWEN | {"rope_parameters": {"rope_type": "dynamic", "factor": 2.0, "rope_theta": 1e4}}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "peers", "is_traced"),
-    [(QWEN, 1, True), (QWEN, 3, True), (GROUPED, 2, True), (tiny_run().config, 2, True), (DYNAMIC_ROPE, 1, False)],
-    ids=["one peer", "three peers", "grouped-query attention", "tied weights", "data-dependent control flow"],
+    [
+        pytest.param(QWEN, 1, False, id="one peer of a preset"),
+        pytest.param(QWEN, 3, False, id="three peers of a preset"),
+        pytest.param(UNTIED, 2, False, id="a preset with its own head"),
+        pytest.param(GROUPED, 1, True, id="one peer", marks=pytest.mark.slow),
+        pytest.param(GROUPED, 3, True, id="three peers", marks=pytest.mark.slow),
+        pytest.param(tiny_run().config, 2, True, id="tied weights", marks=pytest.mark.slow),
+        pytest.param(DYNAMIC_ROPE, 1, False, id="data-dependent control flow", marks=pytest.mark.slow),
+    ],
 )
-def test_eager_and_traced_passes_equal_ordinary_backward_passes(
+def test_stacked_eager_and_traced_passes_equal_ordinary_backward_passes(
     config: dict[str, Any], peers: int, is_traced: bool
 ) -> None:
     batched = BatchedGradients(causal_lm.build_model(config, 99), eager_calls=1)
@@ -40,4 +47,5 @@ def test_eager_and_traced_passes_equal_ordinary_backward_passes(
             gradients = torch.autograd.grad(expected, list(model.parameters()))
             assert loss == pytest.approx(expected.item())
             torch.testing.assert_close([weight.grad for weight in model.parameters()], list(gradients))
+            assert all(weight.grad.is_contiguous() for weight in model.parameters())  # as fused optimizers require
     assert bool(batched.traces) == is_traced
