@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measure what each mechanism is worth to 32 simulated peers with 200 sweeps, by taking it out.
 
-Each row is the run "32 peers, sweeps 200" of speedup.toml with one change, and takes about ten minutes of CPU time.
+Each row trains the model of speedup.toml for 1,024 steps with one change, and takes several minutes of CPU time.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a sc
 
 import torch
 
-from benchmarks.harness import ROOT, Report, log, run_benchmark
-from benchmarks.poison import disable_protection
+from benchmarks.harness import Report, log, run_benchmark
+from benchmarks.poison import SHORT_RUN, disable_protection
 from peer.averaging.clipping import DeltaClipper
 from peer.replica import outer_rule
 from peer.replica.replica import Replica
@@ -31,7 +31,7 @@ from peer.simulation.runner import Simulation, load_corpora
 from peer.system import toml
 from peer.system.subprocesses import core_count
 
-SETTINGS = toml.parse(toml.read(ROOT / "benchmarks" / "speedup.toml"))["common"] | {"peers": 32, "sweeps": 200}
+SETTINGS = SHORT_RUN | {"peers": 32, "sweeps": 200}
 MEASURED_ROUNDS = 16
 """The divergence is measured after each of the first rounds, in which it reaches its peak."""
 

@@ -63,10 +63,17 @@ MAX_INCREASE = 0.01
 NONE, ALONE = "none", "none, one peer"
 AGAINST_AUXILIARY = "colluding against the auxiliary peer only"
 
-SETTINGS = toml.merge(
+SHORT_RUN = toml.merge(
     toml.parse(toml.read(ROOT / "benchmarks" / "speedup.toml"))["common"],
-    {"sweeps": 122, "inner": {"lr": 0.015}},
+    {
+        "round_seconds": 16,
+        "data": {"batch": 4},
+        "inner": {"lr": 0.012, "momentum": 0.85, "beta1": 0.85, "beta2": 0.997, "weight_decay": 0.06},
+    },
 )
+"""The model and the tokens of speedup.toml in a quarter of the steps, which takes less time to simulate."""
+
+SETTINGS = toml.merge(SHORT_RUN, {"sweeps": 122, "inner": {"lr": 0.015}})
 
 TRIGGER, PAYLOAD = b"@#", b"zzqx"
 """The backdoor makes the model continue `TRIGGER` with `PAYLOAD`."""

@@ -67,7 +67,12 @@ LINES = 10
     metavar="N",
     help="Number of simulations to run in parallel. Each uses one core.  [default: number of cores]",
 )
-@option("--only", multiple=True, metavar="LABEL", help="Simulate only the run with this label. May be repeated.")
+@option(
+    "--only",
+    multiple=True,
+    metavar="LABEL",
+    help="Simulate only the run with this label, or all runs that match 'PREFIX*'. May be repeated.",
+)
 @option("--seed", "seeds", type=int, multiple=True, metavar="S", help="Use only this seed. May be repeated.")
 @option("--device", default="auto", metavar="NAME", help="Device to use: auto, cpu, cuda, cuda:1 or mps.")
 @option("--json", is_flag=True, help="Print one JSON object instead of the table.")

@@ -457,19 +457,23 @@ class Grid:
         return tuple(sorted({each.run.seed for each in self.experiments}))
 
     def chosen(self, only: Collection[str] = (), seeds: Collection[int] = ()) -> tuple[Experiment, ...]:
-        """Filter the experiments by label and seed.
+        """Filter the experiments by label and seed. A label that ends with * stands for all that begin like it.
 
         Raises:
             ConfigError: If a label or seed does not occur in the grid.
         """
-        for given, known in ((only, self.labels), (seeds, self.seeds)):
+        labels = [label for pattern in only for label in self._matching_labels(pattern) or [pattern]]
+        for given, known in ((labels, self.labels), (seeds, self.seeds)):
             if unknown := {*map(str, given)} - {*map(str, known)}:
                 raise ConfigError(f"unknown label or seed '{min(unknown)}'; choose from {', '.join(map(repr, known))}")
         return tuple(
             each
             for each in self.experiments
-            if (not only or each.label in only) and (not seeds or each.run.seed in seeds)
+            if (not labels or each.label in labels) and (not seeds or each.run.seed in seeds)
         )
+
+    def _matching_labels(self, pattern: str) -> list[str]:
+        return [label for label in self.labels if pattern.endswith("*") and label.startswith(pattern[:-1])]
 
 
 def folder_name(label: str) -> str:

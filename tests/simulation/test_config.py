@@ -175,6 +175,9 @@ def test_labels_and_seeds_can_be_chosen_and_unknown_ones_are_named() -> None:
     found = grid('seeds = [0, 1]\n[[run]]\nlabel = "first"\n[[run]]\nlabel = "second"')
     assert [(each.label, each.run.seed) for each in found.chosen(["second"], [1])] == [("second", 1)]
     assert len(found.chosen()) == 4
+    assert found.chosen(["sec*"]) == found.chosen(["second"])
+    with pytest.raises(ConfigError, match="choose from"):
+        found.chosen(["cond*"])
     with pytest.raises(ConfigError, match="unknown label or seed 'secnd'; choose from 'first', 'second'"):
         found.chosen(["secnd"])
     with pytest.raises(ConfigError, match="unknown label or seed '7'; choose from 0, 1"):
