@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
+import struct
 from collections.abc import Callable, Iterator
 from random import Random
 from statistics import fmean
@@ -14,7 +16,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from peer.averaging.codec import CODECS, ONE_BIT_CODECS
+from peer.averaging.codec import CODECS, ONE_BIT_CODECS, OUTER_LEVEL
 from peer.averaging.delta import SlicedModel
 from peer.averaging.protocol import ExchangeState
 from peer.errors import ProtocolError, Refusal
@@ -95,6 +97,35 @@ def test_equal_weights_give_a_delta_of_exactly_zero(codec: str, scale: float) ->
     delta, _ = Pair(weights, weights, codec).run().deltas
     assert delta.norm == 0
     assert not any(each.any() for each in dense(delta, weights).values())
+
+
+@pytest.mark.parametrize(
+    ("is_one_bit", "bits", "levels"), [(False, (3, 2), (-1, -OUTER_LEVEL, 1, OUTER_LEVEL)), (True, (4, 1), (-1, 1))]
+)
+def test_the_legs_follow_their_definition(is_one_bit: bool, bits: tuple[int, int], levels: tuple[float, ...]) -> None:
+    """The reference has an explicit rotation matrix, and reads each leg as one integer."""
+    codec = (ONE_BIT_CODECS if is_one_bit else CODECS)["modulo"]
+    seed = bytes(16)
+    size = 37
+    b = normal(1, size, seed=1)
+    a = b + 0.1 * normal(1, size, seed=2)
+    encoded = codec.encode(a, codec.sketch(b, seed), seed)
+    reply = codec.reply(b, encoded, seed)
+
+    def read(leg: bytes, width: int) -> tuple[float, list[int]]:
+        number = int.from_bytes(leg[4:], "little")
+        return struct.unpack("<f", leg[:4])[0], [(number >> width * at) % 2**width for at in range(size)]
+
+    digest = hashlib.shake_256(b"signs" + seed).digest(size)
+    signs = torch.tensor([2 * int(bit) - 1 for byte in digest for bit in f"{byte:08b}"][:size])
+    angles = 2 * math.pi / size * torch.outer(torch.arange(size), torch.arange(size)).double()
+    rotation = (angles.cos() + angles.sin()) * signs / math.sqrt(size)
+    step, residues = read(encoded, bits[0])
+    assert residues == ((rotation @ a[0].double() / step).round() % 2 ** bits[0]).tolist()
+    norm, codes = read(reply, bits[1])
+    direction = torch.tensor([levels[code] for code in codes], dtype=torch.float64)
+    expected = rotation.T @ direction * norm / direction.norm()
+    torch.testing.assert_close(codec.decode(reply, (1, size), seed, a.device)[0], expected.float())
 
 
 def test_running_statistics_are_averaged_exactly() -> None:

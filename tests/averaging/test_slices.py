@@ -34,6 +34,14 @@ def test_every_element_is_in_exactly_one_slice(shapes: dict[str, list[int]]) -> 
     assert_partition(shapes)
 
 
+@pytest.mark.parametrize("shape", [[96, 64], [300, 32], [5000], [24, 17, 3, 3]])
+def test_a_piece_views_its_rows_and_columns(shape: list[int]) -> None:
+    tensor = normal(2, *shape, seed=0)[1]  # It does not begin at the start of its storage.
+    matrix = tensor.reshape(shape[0] if shape[1:] else 1, -1)
+    for piece in chain(*partition({"w": shape})):
+        assert torch.equal(piece.view(tensor), matrix[list(piece.rows)][:, list(piece.columns)])
+
+
 @pytest.mark.parametrize("shape", [[41_950, 201], [2_201, 2_003], [3, 2**21 + 5], [2**21 + 5, 3], [2**22 + 99]])
 def test_a_large_tensor_is_split_into_pieces_of_bounded_size(shape: list[int]) -> None:
     assert math.prod(shape) > MAX_SLICES * MAX_PIECE

@@ -47,5 +47,6 @@ def test_stacked_eager_and_traced_passes_equal_ordinary_backward_passes(
             gradients = torch.autograd.grad(expected, list(model.parameters()))
             assert loss == pytest.approx(expected.item())
             torch.testing.assert_close([weight.grad for weight in model.parameters()], list(gradients))
-            assert all(weight.grad.is_contiguous() for weight in model.parameters())  # as fused optimizers require
+            # Fused optimizers require this layout.
+            assert all(weight.grad is not None and weight.grad.is_contiguous() for weight in model.parameters())
     assert bool(batched.traces) == is_traced

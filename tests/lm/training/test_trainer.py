@@ -18,7 +18,7 @@ from peer.lm.data.sampler import Cursor, DataCursor, Ints
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.optim import INNER_OPTIMIZERS
-from peer.lm.training.trainer import Trainer, ValidationSet
+from peer.lm.training.trainer import Trainer, ValidationSet, clip_gradients
 from peer.replica.state import all_finite
 from peer.run.definition import OuterConfig
 from peer.run.schedule import lr_factor
@@ -51,6 +51,17 @@ def train_with_torch(run: Manifest, steps: int) -> tuple[nn.Module, list[float]]
         optimizer.zero_grad()
         losses.append(float(mean.detach()))
     return model, losses
+
+
+@pytest.mark.parametrize("max_norm", [0.5, 13.0, 100.0])
+def test_gradients_are_clipped_as_by_torch(max_norm: float) -> None:
+    own, expected = ([torch.zeros(size) for size in (2, 1, 3)] for _ in range(2))
+    for first, second, _ in (own, expected):
+        first.grad = torch.tensor([3.0, 4.0])
+        second.grad = torch.tensor([12.0])
+    clip_gradients(own, max_norm)
+    nn.utils.clip_grad_norm_(expected, max_norm)
+    torch.testing.assert_close([each.grad for each in own], [each.grad for each in expected], rtol=0, atol=0)
 
 
 def test_a_peer_alone_is_bitwise_plain_training() -> None:
