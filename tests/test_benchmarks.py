@@ -26,7 +26,8 @@ COMMANDS = sorted({path.stem for path in (ROOT / "benchmarks").glob("*.py")} - T
 
 def run(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, str(ROOT / "benchmarks" / f"{name}.py"), *arguments]
-    if name == "state":  # It measures resident memory, which a forked process shares with its parent.
+    # The first measures resident memory, which a fork shares with its parent. The second unpickles from `__main__`.
+    if name in ("state", "simulator"):
         return subprocess.run(command, cwd="/", capture_output=True, text=True, check=False)
     return fork_server.run(command, 2 * DEADLINE_S, cwd=Path("/"))
 
@@ -63,7 +64,7 @@ def test_the_soak_tells_leaks_from_warm_up_and_spikes(values: list[float], growt
     assert soak.measure_growth(values)[1] == growth
 
 
-@pytest.mark.parametrize("name", ["speedup", "grids/home_swarm", "grids/published"])
+@pytest.mark.parametrize("name", ["speedup", "grids/home_swarm", "grids/published", "grids/speed"])
 def test_the_simulator_accepts_the_experiments(name: str) -> None:
     grid = Grid.load(ROOT / "benchmarks" / f"{name}.toml")
     for experiment in grid.experiments:
@@ -130,6 +131,14 @@ def test_the_yield_reaches_its_goal_and_stays_below_the_theoretical_limit() -> N
     found = [row for row in json.loads(ended.stdout)["rows"] if "yield" in row]
     assert len(found) == 3
     assert all(row["bits"] > 2.5 and row["removed"] < 1 - 2**-4 and row["yield"] >= 0.28 for row in found)
+
+
+@pytest.mark.slow
+def test_the_simulator_is_compared_with_a_checkout() -> None:
+    ended = run("simulator", "--only", "8 peers", "--warmup", "0", "--rounds", "1", "--baseline", str(ROOT), "--json")
+    assert ended.returncode == 0, ended.stderr
+    (row,) = json.loads(ended.stdout)["rows"]
+    assert row["loss"] == row["baseline_loss"]
 
 
 @pytest.mark.slow
