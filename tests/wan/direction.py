@@ -8,7 +8,7 @@ from tests.wan.lines import Line
 
 
 class Direction:
-    """A drop-tail queue with limited bandwidth, random loss and latency.
+    """A drop-tail queue with limited bandwidth, random loss, latency and jitter.
 
     Packets are not stored; the queueing delay follows from the time at which the connection becomes idle.
     """
@@ -22,6 +22,8 @@ class Direction:
         self._queue_s = line.queue_ms / 1000
         self._latency_s = line.latency_ms / 1000
         self._loss = line.loss
+        self._jitter_s = line.jitter_ms / 1000
+        self._arrival_s = 0.0
 
     def cross(self, now_s: float, size_bytes: int) -> float | None:
         """Return the arrival time of a packet sent now, or None if it is dropped.
@@ -36,4 +38,6 @@ class Direction:
         if self._loss and self._random.random() < self._loss:  # after the queue, so a lost packet still uses bandwidth
             self.losses += 1
             return None
-        return self._free_s + self._latency_s
+        jitter_s = self._random.uniform(0.0, self._jitter_s) if self._jitter_s else 0.0
+        self._arrival_s = max(self._arrival_s, self._free_s + self._latency_s + jitter_s)
+        return self._arrival_s

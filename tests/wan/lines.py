@@ -15,6 +15,9 @@ class Line:
         loss: Fraction of the packets that are lost in each direction.
         queue_ms: Longest wait for bandwidth before a packet is dropped.
         unshaped_port: TCP port whose packets, in either direction, are delayed but use no bandwidth.
+        jitter_ms: Each packet is delayed by a random time of up to this much more, but never overtakes another one.
+        shared_with: Index of the host whose connection this one uses, as if both were behind one router. The other
+            settings are then ignored.
     """
 
     up_mbit: float = math.inf
@@ -23,11 +26,13 @@ class Line:
     loss: float = 0.0
     queue_ms: float = 100.0
     unshaped_port: int | None = None
+    jitter_ms: float = 0.0
+    shared_with: int | None = None
 
 
 @dataclass(frozen=True)
 class Lines:
-    """The connections of all hosts, the MTU, the seed for packet loss, and the address of the first host."""
+    """The connections of all hosts, the MTU, the seed for loss and jitter, and the address of the first host."""
 
     hosts: tuple[Line, ...]
     mtu: int = 1500

@@ -34,10 +34,13 @@ class Relay:
     """
 
     def __init__(self, lines: Lines) -> None:
-        self._lines = lines.hosts
+        ups = [Direction(line, line.up_mbit, f"{lines.seed} {n} up") for n, line in enumerate(lines.hosts)]
+        downs = [Direction(line, line.down_mbit, f"{lines.seed} {n} down") for n, line in enumerate(lines.hosts)]
+        owners = [n if line.shared_with is None else line.shared_with for n, line in enumerate(lines.hosts)]
+        self._lines = [lines.hosts[n] for n in owners]
+        self._ups = [ups[n] for n in owners]
+        self._downs = [downs[n] for n in owners]
         self._islands = [0] * len(lines.hosts)
-        self._ups = [Direction(line, line.up_mbit, f"{lines.seed} {n} up") for n, line in enumerate(lines.hosts)]
-        self._downs = [Direction(line, line.down_mbit, f"{lines.seed} {n} down") for n, line in enumerate(lines.hosts)]
         self._sent_bytes = [0] * len(lines.hosts)
         self._received_bytes = [0] * len(lines.hosts)
         self._events: list[tuple[float, int, bool, int, bytes]] = []  # time, tie-break, is final hop, target, packet

@@ -41,3 +41,11 @@ def test_loss_rate_is_within_five_standard_deviations(loss: float) -> None:
     lost = sum(direction.cross(float(n), SIZE) is None for n in range(packets))
     assert abs(lost - packets * loss) <= 5 * math.sqrt(packets * loss * (1 - loss))
     assert direction.losses == lost
+
+
+def test_jitter_delays_packets_within_its_range_and_keeps_their_order() -> None:
+    direction = Direction(Line(latency_ms=10, jitter_ms=20), math.inf, "seed")
+    delays_s = [(direction.cross(float(n), SIZE) or 0.0) - n for n in range(1000)]
+    assert (min(delays_s), max(delays_s)) == pytest.approx((0.01, 0.03), abs=0.001)
+    burst = [direction.cross(1000 + n / 1000, SIZE) or 0.0 for n in range(100)]
+    assert burst == sorted(burst)

@@ -79,3 +79,10 @@ def test_no_packet_crosses_a_partition() -> None:
     relay.set_island(0, 0)
     relay.send(1.0, 0, 1, PACKET)
     assert [target for _, target in arrivals(relay)] == [1]
+
+
+def test_hosts_behind_one_router_wait_for_each_other() -> None:
+    relay = Relay(Lines((Line(up_mbit=1), Line(shared_with=0), Line())))
+    relay.send(0.0, 0, 2, bytes(1250))
+    relay.send(0.0, 1, 2, bytes(1250))
+    assert [len(list(relay.deliver(now_s))) for now_s in (0.009, 0.011, 0.019, 0.021)] == [0, 1, 0, 1]
