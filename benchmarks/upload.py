@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Measure how much of its upload budget a peer with a GPU uses.
+"""Measure how much of an idle uplink a peer uses, and what that does to its household.
 
-Two daemons exchange a real model over an emulated network, while the training that a GPU would do is replaced by
-sleeping. README.md in this folder says exactly what is replaced.
+Daemons exchange a real model over an emulated network, while the training that a GPU would do is replaced by sleeping.
+The first peer's household pings a server all the time, and later uploads a file. Requires Linux and root. README.md in
+this folder says exactly what is replaced and what is measured.
 """
 
 from __future__ import annotations
@@ -10,104 +11,210 @@ from __future__ import annotations
 import itertools
 import math
 import random
+import re
+import subprocess
 import sys
 import time
 from argparse import ArgumentParser, Namespace
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
-import psutil
+import numpy as np
 import torch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
-from benchmarks.harness import STARTUP_TIMEOUT_S, EmulatedPeer, EmulatedSwarm, Report, log, run_benchmark, unix_s
+from benchmarks.harness import (
+    BOOTSTRAP,
+    STARTUP_TIMEOUT_S,
+    EmulatedPeer,
+    EmulatedSwarm,
+    Report,
+    log,
+    run_benchmark,
+    unix_s,
+)
 from peer import Optimizer
 from peer.events import EventRecord
-from peer.lm.daemon.config import Config
 from peer.lm.manifest import Manifest
 from peer.lm.training.trainer import Trainer
 from peer.system.home import Home
 from tests.wan import Line
+from tests.wan.programs import DRAIN, FLOOD
 
-RATES_MBIT = (5.0, 20.0, 100.0)
-LATENCY_MS = 10.0
-"""One-way latency of each host's connection; a round trip takes four times as long."""
 
-JUMBO_MBIT, JUMBO_BYTES, PACKET_BYTES = 100.0, 9000, 1500
-"""Larger packets are used at this rate and above, to reduce the CPU cost of emulation."""
+@dataclass(frozen=True)
+class Scenario:
+    """Peers on equal connections.
 
-STEP_S, NOISE_STD, LOSS = 0.1, 2e-4, 3.0
+    Attributes:
+        latency_ms: One-way latency of each host's connection. A round trip takes four times as long.
+        housemates: Number of peers behind the first router. Two more peers have routers of their own.
+        is_busy: Whether the first peer's steps hold Python's global interpreter lock instead of sleeping.
+    """
+
+    mbit: float
+    queue_ms: float = 300.0
+    latency_ms: float = 10.0
+    jitter_ms: float = 0.0
+    housemates: int = 1
+    is_busy: bool = False
+
+    @property
+    def lines(self) -> list[Line]:
+        """The connections of the peers, followed by that of the server which receives the household's upload."""
+        down_mbit = DOWNLOAD_RATIO * self.mbit
+        home = Line(self.mbit, down_mbit, self.latency_ms, queue_ms=self.queue_ms, jitter_ms=self.jitter_ms)
+        return [home, *[Line(shared_with=1)] * (self.housemates - 1), home, home, Line(latency_ms=self.latency_ms)]
+
+
+SCENARIOS = {
+    "5 Mbit/s": Scenario(5),
+    "20 Mbit/s": Scenario(20),
+    "one router": Scenario(5, housemates=2),
+    "jitter": Scenario(5, jitter_ms=10),
+    "busy CPU": Scenario(5, is_busy=True),
+    "short queue": Scenario(5, queue_ms=15),
+}
+
+DOWNLOAD_RATIO = 5
+ROUND_S, ROUNDS = 10.0, 60
+STEP_S, NOISE_STD, LOSS = 0.05, 2e-4, 3.0
+
+WARM_UP_S, IDLE_S, UPLOAD_S, RECOVERY_S = 25.0, 40.0, 15.0, 30.0
+"""Durations of the phases. The last one ends as soon as the peer has recovered."""
+
+YIELD_S, WINDOW_S = 10.0, 3.0
+"""The household's share is measured over the `WINDOW_S` seconds that end `YIELD_S` seconds into its upload."""
+
+RECOVERED = 0.8
+"""A peer has recovered once it has sent this fraction of its earlier rate for `WINDOW_S` seconds."""
+
+PING_S, BASELINE_PINGS = 0.05, 100
 
 COLUMNS = {
-    "Mbit/s": ("mbit", "g"),
-    "allowed MB": ("allowed_mb", ".1f"),
-    "sent MB": ("sent_mb", ".1f"),
-    "used": ("used_share", ".0%"),
-    "busier peer MB": ("max_sent_mb", ".1f"),
-    "exchanges": ("exchanges", ".1f"),
-    "memory GB": ("memory_gb", ".1f"),
+    "scenario": ("scenario", ""),
+    "idle uplink used": ("used_share", ".0%"),
+    "with headers": ("wire_share", ".0%"),
+    "rise of ping p95, ms": ("ping_rise_ms", ".0f"),
+    "other upload at 10 s": ("household_share", ".0%"),
+    "recovery, s": ("recovery_s", ".0f"),
     "failed": ("failed", ""),
     "estimated Mbit/s": ("estimated_mbit", ".1f"),
 }
 
 
+class Sample(NamedTuple):
+    """The bytes that the first household has sent, and that the server has received, until a Unix time."""
+
+    time_s: float
+    sent_bytes: int
+    uploaded_bytes: int
+
+
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--model", default="gpt-125m", help="a preset (default: gpt-125m)")
-    parser.add_argument("--mbit", type=float, action="append", help=f"only this rate; repeatable {RATES_MBIT}")
-    parser.add_argument("--rounds", type=int, default=1, help="rounds after the warm-up (default: 1)")
-    parser.add_argument("--round-seconds", type=float, default=120.0, help="duration of a round (default: 120)")
+    parser.add_argument("--model", default="gpt-10m", help="a preset (default: %(default)s)")
+    parser.add_argument("--scenario", choices=SCENARIOS, action="append", help="only this one; repeatable")
     run_benchmark(parser, measure)
 
 
 def measure(options: Namespace, folder: Path) -> Report:
-    """Return one row for each rate."""
+    """Return one row for each scenario."""
     offline_data = Manifest.preset("gpt-nano").data
     run = Manifest.preset(options.model)
-    run = replace(run, data=offline_data, rounds=100_000, inner_steps=None, round_seconds=options.round_seconds)
-    rows = [measure_rate(run, mbit, options.rounds, folder / f"{mbit:g}") for mbit in options.mbit or RATES_MBIT]
-    title = f"2 peers of {options.model} without training, rounds of {options.round_seconds:g} s; per peer and round"
-    return Report(title, COLUMNS, rows)
+    run = replace(run, data=offline_data, rounds=ROUNDS, tokens=None, inner_steps=None, round_seconds=ROUND_S)
+    run = replace(run, schedule=replace(run.schedule, warmup_rounds=0, decay_rounds=0))
+    rows = []
+    for number, name in enumerate(options.scenario or SCENARIOS):
+        log(name)
+        rows.append({"scenario": name} | measure_scenario(run, SCENARIOS[name], folder.resolve() / str(number)))
+    return Report(f"peers of {options.model} without training, on equal uplinks", COLUMNS, rows)
 
 
-def measure_rate(run: Manifest, mbit: float, rounds: int, folder: Path) -> dict[str, Any]:
-    """Run two peers at this upload rate, and return their traffic after the first round."""
-    assert run.round_seconds is not None
-    log(f"{mbit:g} Mbit/s: {rounds + 1} rounds of {run.round_seconds:g} s")
-    lines, ready = [Line(up_mbit=mbit, latency_ms=LATENCY_MS)] * 2, folder.resolve() / "ready"
-    program = (sys.executable, "-c", f"from benchmarks.upload import run_daemon; run_daemon({str(ready)!r})")
-    with EmulatedSwarm(run, folder, lines, JUMBO_BYTES if mbit >= JUMBO_MBIT else PACKET_BYTES) as swarm:
-        swarm.start_bootstrap()
-        peers = [swarm.start_peer(n, swarm.join_command(n, Home(folder / f"peer-{n}"), program)) for n in (1, 2)]
-        swarm.wait(lambda: all(peer.events_of("start") for peer in peers), STARTUP_TIMEOUT_S)
-        ready.touch()
-        begin_s = time.time() + run.round_seconds
-        end_s = begin_s + rounds * run.round_seconds
-        swarm.wait(lambda: all(has_exchange_after(peer, end_s) for peer in peers), (rounds + 3) * run.round_seconds)
-        memory_bytes = max(psutil.Process(peer.child.process.pid).memory_info().rss for peer in peers)
-    shares = [[(each, share_within(each, begin_s, end_s)) for each in peer.events_of("exchange")] for peer in peers]
-    sent_mb = [sum(each["bytes_sent"] * share for each, share in own) / rounds / 1e6 for own in shares]
-    allowed_mb = Config.share * mbit * run.round_seconds / 8
+def measure_scenario(run: Manifest, scenario: Scenario, folder: Path) -> dict[str, Any]:
+    """Run a swarm through all phases, and return what the first household has seen."""
+    server = len(scenario.lines)
+    bytes_per_s = 1e6 * scenario.mbit / 8
+    with EmulatedSwarm(run, folder, scenario.lines) as swarm:
+        network = swarm.network
+
+        def sample_after(seconds: float) -> Sample:
+            time.sleep(seconds)
+            sent_bytes = sum(network.traffic(1 + each).sent_bytes for each in range(scenario.housemates))
+            return Sample(time.time(), sent_bytes, network.traffic(server).received_bytes)
+
+        quiet_ms = measure_ping(swarm, BASELINE_PINGS)
+        network.popen(server, [sys.executable, "-c", DRAIN], stdout=subprocess.DEVNULL)
+        start_peers(swarm, scenario)
+        first = sample_after(WARM_UP_S)
+        loaded_ms = measure_ping(swarm, round(IDLE_S / PING_S))
+        last = sample_after(0.0)
+        idle_bytes_per_s = (last.sent_bytes - first.sent_bytes) / (last.time_s - first.time_s)
+
+        upload = network.popen(1, [sys.executable, "-c", FLOOD, network.address(server), str(UPLOAD_S)])
+        before = sample_after(YIELD_S - WINDOW_S)
+        after = sample_after(WINDOW_S)
+        upload.wait()
+        samples = [sample_after(0.0)]
+        while len(samples) <= RECOVERY_S and not has_recovered(samples, idle_bytes_per_s):
+            samples.append(sample_after(1.0))
+        swarm.read_events()
+    housemates = swarm.peers[: scenario.housemates]
+    shares = [exchange_bytes_per_s(each, first.time_s, last.time_s) / bytes_per_s for each in housemates]
+    estimates = [each["up_bits_per_s"] for each in housemates[0].events_of("exchange") if unix_s(each) < last.time_s]
+    uploaded_bytes_per_s = (after.uploaded_bytes - before.uploaded_bytes) / (after.time_s - before.time_s)
     return {
-        "mbit": mbit,
-        "allowed_mb": allowed_mb,
-        "sent_mb": sum(sent_mb) / 2,
-        "used_share": sum(sent_mb) / 2 / allowed_mb,
-        "max_sent_mb": max(sent_mb),
-        "exchanges": sum(share for _, share in shares[0]) / rounds,
-        "memory_gb": memory_bytes / 1e9,
-        "failed": sum(each["outcome"] == "failed" for each in peers[0].events_of("skip")),
-        "estimated_mbit": (peers[0].events_of("exchange")[-1]["up_bits_per_s"] or 0.0) / 1e6,
+        "mbit": scenario.mbit,
+        "used_share": sum(shares),
+        "shares": shares,
+        "wire_share": idle_bytes_per_s / bytes_per_s,
+        "quiet_ping_ms": quiet_ms,
+        "ping_rise_ms": loaded_ms - quiet_ms,
+        "household_share": uploaded_bytes_per_s / bytes_per_s,
+        "recovery_s": len(samples) - 1 if has_recovered(samples, idle_bytes_per_s) else None,
+        "failed": sum(each["outcome"] == "failed" for peer in housemates for each in peer.events_of("skip")),
+        "estimated_mbit": (estimates[-1] or 0.0) / 1e6,
     }
 
 
-def has_exchange_after(peer: EmulatedPeer, time_s: float) -> bool:
-    """Return whether an exchange has ended after a Unix time."""
-    return any(unix_s(each) > time_s for each in peer.events_of("exchange"))
+def start_peers(swarm: EmulatedSwarm, scenario: Scenario) -> None:
+    """Start the daemons, and let them take steps once all of them are up."""
+    ready = swarm.folder / "ready"
+    swarm.start_bootstrap()
+    for host in range(1, len(scenario.lines)):
+        arguments = f"{str(ready)!r}, {scenario.is_busy and host == 1}"
+        program = (sys.executable, "-c", f"from benchmarks.upload import run_daemon; run_daemon({arguments})")
+        swarm.start_peer(host, swarm.join_command(host, Home(swarm.folder / f"peer-{host}"), program))
+    swarm.wait(lambda: all(peer.events_of("start") for peer in swarm.peers), STARTUP_TIMEOUT_S)
+    ready.touch()
+    swarm.wait(lambda: all(peer.events_of("exchange") for peer in swarm.peers), STARTUP_TIMEOUT_S)
+
+
+def measure_ping(swarm: EmulatedSwarm, count: int) -> float:
+    """Return the 95th percentile of the round-trip times from the first household to the bootstrap node, in ms."""
+    command = ["ping", "-n", "-s", "16", "-c", str(count), "-i", str(PING_S), swarm.network.address(BOOTSTRAP)]
+    output, _ = swarm.network.popen(1, command, stdout=subprocess.PIPE, text=True).communicate()
+    return float(np.percentile([float(each) for each in re.findall(r"time=([\d.]+)", output)], 95))
+
+
+def has_recovered(samples: list[Sample], idle_bytes_per_s: float) -> bool:
+    """Return whether the peers are back near their earlier rate, given one sample per second."""
+    if len(samples) <= WINDOW_S:
+        return False
+    first = samples[-1 - round(WINDOW_S)]
+    last = samples[-1]
+    own_bytes = (last.sent_bytes - first.sent_bytes) - (last.uploaded_bytes - first.uploaded_bytes)
+    return own_bytes >= RECOVERED * idle_bytes_per_s * (last.time_s - first.time_s)
+
+
+def exchange_bytes_per_s(peer: EmulatedPeer, begin_s: float, end_s: float) -> float:
+    """Return the rate at which a peer's successful exchanges have uploaded between two Unix times."""
+    exchanges = peer.events_of("exchange")
+    return sum(int(each["bytes_sent"]) * share_within(each, begin_s, end_s) for each in exchanges) / (end_s - begin_s)
 
 
 def share_within(exchange: EventRecord, begin_s: float, end_s: float) -> float:
@@ -116,20 +223,24 @@ def share_within(exchange: EventRecord, begin_s: float, end_s: float) -> float:
     return max(0.0, min(ended_s, end_s) - max(ended_s - seconds, begin_s)) / seconds
 
 
-def run_daemon(ready: str) -> None:
+def run_daemon(ready: str, is_busy: bool) -> None:
     """Run `peer` with stand-ins for the work of a GPU.
 
     Args:
-        ready: Steps begin once this file exists, so that neither peer downloads the state of the other one.
+        ready: Steps begin once this file exists, so that no peer downloads the state of another one.
+        is_busy: Whether steps spin in Python instead of sleeping.
     """
     from peer.cli.main import main as peer_main
 
     steps = itertools.count()
-    noise = NOISE_STD * torch.randn(2**23, generator=torch.Generator().manual_seed(random.getrandbits(32)))
+    noise = NOISE_STD * torch.randn(2**21, generator=torch.Generator().manual_seed(random.getrandbits(32)))
 
     def step(trainer: Trainer, optimizer: Optimizer) -> None:
         """Sleep, and add noise to each tensor in turn, so that the peers differ in every direction."""
-        time.sleep(STEP_S)
+        end_s = time.monotonic() + STEP_S
+        while time.monotonic() < end_s:
+            if not is_busy:
+                time.sleep(STEP_S)
         replica = optimizer._replica
         if not Path(ready).exists():
             replica.clock.begin_round()

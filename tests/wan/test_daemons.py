@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -13,30 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import upload
 from benchmarks.harness import BOOTSTRAP, EmulatedPeer, EmulatedSwarm
 from peer.events import EventRecord
 from peer.lm.manifest import Manifest
 from tests.wan.lines import Line
+from tests.wan.programs import DRAIN, FLOOD
 
 pytestmark = [pytest.mark.usefixtures("emulation"), pytest.mark.realtime]
 
-FLOOD = """
-import socket, sys, time
-with socket.create_connection((sys.argv[1], 9)) as connection:
-    end = time.monotonic() + float(sys.argv[2])
-    while time.monotonic() < end:
-        connection.sendall(bytes(65536))
-"""
-DRAIN = """
-import socket
-with socket.create_server(("0.0.0.0", 9)) as listener:
-    print("listening", flush=True)
-    while True:
-        connection, _ = listener.accept()
-        while connection.recv(1 << 20):
-            pass
-"""
 DEADLINE_S = 240.0
 
 
@@ -130,9 +113,3 @@ def test_exchanges_adapt_to_a_slow_lossy_connection(tmp_path: Path) -> None:
         sent_bytes = sum(event["bytes_sent"] for event in planned if event["time"] <= rounds[-1]["time"])
         seconds = sum(event["seconds"] for event in rounds[1:])
         assert 8 * sent_bytes / seconds < 0.75 * 0.25e6  # a share of one half, over many rounds
-
-
-def test_upload_benchmark_stays_within_the_bandwidth(tmp_path: Path) -> None:
-    options = Namespace(model="gpt-10m", mbit=[2.0], rounds=1, round_seconds=15.0)
-    (row,) = upload.measure(options, tmp_path).rows
-    assert 0 < row["sent_mb"] <= row["max_sent_mb"] < 2.0 * 15.0 / 8

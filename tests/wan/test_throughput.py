@@ -14,7 +14,7 @@ import pytest
 from peer.system import event_log
 from tests.wan import Line, Lines, Wan
 from tests.wan.exchanging_peer import identity_of
-from tests.wan.test_daemons import DRAIN, FLOOD
+from tests.wan.programs import DRAIN, FLOOD
 from tests.wan.wan import ROOT
 
 pytestmark = [pytest.mark.realtime, pytest.mark.xdist_group("uploads")]
