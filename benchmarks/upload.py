@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measure how much of an idle uplink a peer uses, and what that does to its household.
 
-Daemons exchange a real model over an emulated network, while the training that a GPU would do is replaced by sleeping.
+Daemons exchange a small model over an emulated network, while the training that a GPU would do is replaced by sleeping.
 The first peer's household pings a server all the time, and later uploads a file. Requires Linux and root. README.md in
 this folder says exactly what is replaced and what is measured.
 """
@@ -50,17 +50,28 @@ class Scenario:
     """Peers on equal connections.
 
     Attributes:
+        layers: Depth of the model. Exchanges that are only a few round trips long cannot fill an uplink.
         latency_ms: One-way latency of each host's connection. A round trip takes four times as long.
         housemates: Number of peers behind the first router. Two more peers have routers of their own.
         is_busy: Whether the first peer's steps hold Python's global interpreter lock instead of sleeping.
     """
 
     mbit: float
+    layers: int = 2
     queue_ms: float = 300.0
     latency_ms: float = 10.0
     jitter_ms: float = 0.0
     housemates: int = 1
     is_busy: bool = False
+
+    @property
+    def run(self) -> Manifest:
+        """The run, whose exchanges are not compressed."""
+        run = Manifest.preset("gpt-nano")
+        config = run.config | {"n_layer": self.layers, "n_embd": WIDTH}
+        exchange = replace(run.exchange, codec="none")
+        round_s = self.layers * LAYER_ROUND_S
+        return replace(run, config=config, rounds=20, inner_steps=None, round_seconds=round_s, exchange=exchange)
 
     @property
     def lines(self) -> list[Line]:
@@ -72,19 +83,27 @@ class Scenario:
 
 SCENARIOS = {
     "5 Mbit/s": Scenario(5),
-    "20 Mbit/s": Scenario(20),
+    "20 Mbit/s": Scenario(20, layers=6),
     "one router": Scenario(5, housemates=2),
     "jitter": Scenario(5, jitter_ms=10),
     "busy CPU": Scenario(5, is_busy=True),
     "short queue": Scenario(5, queue_ms=15),
 }
 
+WIDTH, LAYER_ROUND_S = 256, 10.0
+"""With twelve layers, an uncompressed sweep would upload as much as one of gpt-125m, and a round would take as long.
+
+The codec would need twelve times the weights for the same traffic, and more CPU time than the emulation leaves.
+"""
+
 DOWNLOAD_RATIO = 5
-ROUND_S, ROUNDS = 10.0, 60
-STEP_S, NOISE_STD, LOSS = 0.05, 2e-4, 3.0
+STEP_S, NOISE_STD, LOSS = 0.1, 2e-4, 3.0
 
 WARM_UP_S, IDLE_S, UPLOAD_S, RECOVERY_S = 25.0, 40.0, 15.0, 30.0
 """Durations of the phases. The last one ends as soon as the peer has recovered."""
+
+SETTLE_S = 8.0
+"""Time before the upload in which the measured exchanges end, so that it does not stretch them."""
 
 YIELD_S, WINDOW_S = 10.0, 3.0
 """The household's share is measured over the `WINDOW_S` seconds that end `YIELD_S` seconds into its upload."""
@@ -117,29 +136,24 @@ class Sample(NamedTuple):
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--model", default="gpt-10m", help="a preset (default: %(default)s)")
     parser.add_argument("--scenario", choices=SCENARIOS, action="append", help="only this one; repeatable")
     run_benchmark(parser, measure)
 
 
 def measure(options: Namespace, folder: Path) -> Report:
     """Return one row for each scenario."""
-    offline_data = Manifest.preset("gpt-nano").data
-    run = Manifest.preset(options.model)
-    run = replace(run, data=offline_data, rounds=ROUNDS, tokens=None, inner_steps=None, round_seconds=ROUND_S)
-    run = replace(run, schedule=replace(run.schedule, warmup_rounds=0, decay_rounds=0))
     rows = []
     for number, name in enumerate(options.scenario or SCENARIOS):
         log(name)
-        rows.append({"scenario": name} | measure_scenario(run, SCENARIOS[name], folder.resolve() / str(number)))
-    return Report(f"peers of {options.model} without training, on equal uplinks", COLUMNS, rows)
+        rows.append({"scenario": name} | measure_scenario(SCENARIOS[name], folder.resolve() / str(number)))
+    return Report("daemons on equal uplinks, and the household of the first one", COLUMNS, rows)
 
 
-def measure_scenario(run: Manifest, scenario: Scenario, folder: Path) -> dict[str, Any]:
+def measure_scenario(scenario: Scenario, folder: Path) -> dict[str, Any]:
     """Run a swarm through all phases, and return what the first household has seen."""
     server = len(scenario.lines)
     bytes_per_s = 1e6 * scenario.mbit / 8
-    with EmulatedSwarm(run, folder, scenario.lines) as swarm:
+    with EmulatedSwarm(scenario.run, folder, scenario.lines) as swarm:
         network = swarm.network
 
         def sample_after(seconds: float) -> Sample:
@@ -155,6 +169,7 @@ def measure_scenario(run: Manifest, scenario: Scenario, folder: Path) -> dict[st
         last = sample_after(0.0)
         idle_bytes_per_s = (last.sent_bytes - first.sent_bytes) / (last.time_s - first.time_s)
 
+        time.sleep(SETTLE_S)
         upload = network.popen(1, [sys.executable, "-c", FLOOD, network.address(server), str(UPLOAD_S)])
         before = sample_after(YIELD_S - WINDOW_S)
         after = sample_after(WINDOW_S)
