@@ -24,6 +24,7 @@ from torch import nn
 import peer
 from benchmarks.harness import PEER, ROOT, BenchmarkError, Report, appoint_auxiliary, log, run_benchmark
 from peer.averaging.matchmaker import LIMITED_SHARE
+from peer.averaging.pacing import UPLOAD_SHARE
 from peer.averaging.slices import MAX_SLICES
 from peer.events import EventRecord
 from peer.lm.manifest import Manifest
@@ -74,7 +75,7 @@ def measure(options: Namespace, folder: Path) -> Report:
         server.kill()
         server.wait()
     weights = slices / MAX_SLICES * sum(each.numel() for each in model)
-    member_per_s = LIMITED_SHARE * peer.SwarmConfig.share * UPLINK_BITS_PER_S * weights / sent_bits
+    member_per_s = LIMITED_SHARE * UPLOAD_SHARE * UPLINK_BITS_PER_S * weights / sent_bits
     row = {"model": options.model, "sweeps": slices / MAX_SLICES, "cpu_s": cpu_s, "memory_gb": peak_bytes / 1e9}
     row |= {"throughput": weights / cpu_s / 1e6, "members": weights / cpu_s / member_per_s}
     return Report(f"an auxiliary peer; a member uploads {sent_bits / weights:.2f} bits per weight", COLUMNS, [row])

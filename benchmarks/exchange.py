@@ -25,14 +25,15 @@ from torch import Tensor, nn
 
 from benchmarks.harness import Report, ResourceMeter, log, run_benchmark
 from peer.averaging.delta import Delta, ExchangeLayout, SlicedModel
-from peer.averaging.exchange_driver import MIN_FRAME_BYTES
 from peer.averaging.negotiation import EXCHANGE_ID_BYTES
-from peer.averaging.protocol import MAX_FRAME_BYTES, ExchangeProtocol
+from peer.averaging.protocol import ExchangeProtocol
 from peer.lm.data.token_files import load_corpus
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.models.configs import quiet_transformers, resolve_config
 from peer.lm.models.lora import LoraConfig
+from peer.net.base import MAX_FRAME_BYTES
+from peer.net.ledbat import MIN_FRAME_BYTES
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Answer, Message, Offer, Summary
 from peer.replica.state import Tensors, shapes_of

@@ -387,7 +387,7 @@ def flooding(corrupt: Corrupt) -> Corrupt:
         record_offer = pacer.record_offer
         peer.network.connection = Connection()
         pacer.spend = lambda size_bytes: None  # type: ignore[method-assign]
-        pacer.record_offer = lambda is_accepted: record_offer(is_accepted=False)  # type: ignore[method-assign]
+        pacer.record_offer = lambda accepted_slices=0: record_offer()  # type: ignore[method-assign]
         peer.averager.table.is_resting = lambda member, now_s: False  # type: ignore[method-assign]
 
     return corrupt_and_flood

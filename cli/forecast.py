@@ -57,7 +57,7 @@ def command(machines: tuple[str, ...], shifts: bool, **flags: Any) -> None:
 
     Describe each group of MACHINES as [COUNTx]GPU@UPLOAD[:HOURSh]. GPU is a name such as rtx3090, whose speed is only
     guessed, or the tokens per second that `peer benchmark` has measured for --model (or else for gpt-125m). UPLOAD is
-    the connection's upload bandwidth, half of which is used. HOURS is the time per day for which they train. The
+    the connection's upload bandwidth, 80% of which is used. HOURS is the time per day for which they train. The
     default is twenty mixed GPUs on home connections, for one day. The forecast does not cover fine-tuning.
     """
     config = Config.load(flags)

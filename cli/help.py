@@ -146,7 +146,7 @@ SETTINGS = {
     "Limits": {
         "--max-upload RATE": "Upload limit in bit/s, such as 20Mbit or 800kbit.  [default: none]",
         "--max-download RATE": "Download limit in bit/s.  [default: none]",
-        "--share FRACTION": "Fraction of the measured bandwidth that exchanges may use (0.01 to 1).  [default: 0.5]",
+        "--share FRACTION": "Limit for exchanges, as a fraction of the upload bandwidth.  [default: what is idle]",
         "--max-disk SIZE": "Disk budget for checkpoints. The latest, best and last replaced checkpoints are always "
         "kept.  [default: two full checkpoints and ten copies of the weights; about 9GB for gpt-125m]",
         "--quota SIZE": "Monthly traffic limit, such as 200GB. The peer pauses at this limit.  [default: none]",

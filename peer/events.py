@@ -141,7 +141,7 @@ class Round(Event):
     target_divergence: divergence above which `lr_scale` falls, and below which it rises
     sweep_s: measured time in which this peer exchanges the whole model once, in seconds, or null for a peer alone
     sent_bits_per_s: rate at which exchanges uploaded during this round
-    allowance_bits_per_s: rate at which exchanges may upload, given the measured bandwidth and the user's limits
+    allowance_bits_per_s: rate at which exchanges may upload, given the idle bandwidth and the user's limits
     speedup: estimated worth of the swarm over the whole run, in units of its fastest machine, or null for a peer alone
     speedup_with_more_peers: the same estimate for twice as many peers
     speedup_with_more_upload: the same estimate if each peer could upload twice as much

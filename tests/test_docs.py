@@ -107,7 +107,7 @@ def test_every_claim_that_a_peer_can_make_is_documented() -> None:
     for name, message in DESCRIPTOR.message_types_by_name.items():
         # The fields of a `oneof`, and messages without fields, only say which kind of message follows.
         parts = {each.name for each in message.fields}
-        parts = {*message.oneofs_by_name, "ticket"} if name == "Message" else parts
+        parts = {"body", "ticket", "sent_s", "echo"} if name == "Message" else parts
         sent |= {f"{name}.{part}" for part in parts} or {name}
     for kind, message_name in ((Member, "Record"), (Claims, "Record"), (StateSummary, "Summary")):
         for attribute in fields(kind):

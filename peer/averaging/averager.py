@@ -16,7 +16,7 @@ import asyncio
 import math
 import random
 from collections import deque
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from statistics import fmean
@@ -50,6 +50,7 @@ from peer.averaging.trust import PartnerTrust
 from peer.errors import ProtocolError, Refusal, RelayBusy, Unreachable
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream
+from peer.net.ledbat import Bandwidth
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary
 from peer.net.records.token_count import partner_pull
@@ -89,6 +90,9 @@ TIMED_EXCHANGES = 8
 AUXILIARY_WEIGHT_SLACK = 2.0
 """Factor by which an auxiliary peer may outweigh a member's estimate, since they read records at different times."""
 
+MIN_OFFERED = 4
+"""An offer lists twice as many slices as it asks for, and at least this many."""
+
 MIN_WAIT_S = 0.02
 RETRY_S = 0.25
 """Time after which a due offer is attempted again if no partner or no slice was available."""
@@ -116,6 +120,8 @@ class Averager:
         view: The weights that exchanges read.
         pacer: The token bucket from which exchanges are paid.
         matchmaker: Chooses the partners.
+        is_serving_state: Returns whether joiners are downloading from this peer. Exchanges then leave them half of the
+            available bandwidth.
     """
 
     def __init__(
@@ -132,6 +138,10 @@ class Averager:
             runtime.monotonic(),
             self._model.count,
         )
+        self.pacer.bandwidth = members.network.bandwidth
+        if replica.is_auxiliary:
+            members.network.disable_pacing()
+        self.is_serving_state: Callable[[], bool] = lambda: False
         self._stats = ExchangeStats(events)
         self._errors = ErrorAlarm(events)
         self._outcomes = FIFOCache[bytes, bool](MAX_OUTCOMES)
@@ -204,6 +214,8 @@ class Averager:
         self._deltas.update_trust()
         self.table.advance(runtime.uptime())
         self._open.evict_stalled()
+        available, capacity = self._members.network.bandwidth
+        self.pacer.bandwidth = Bandwidth(available / (2 if self.is_serving_state() else 1), capacity)
         self.pacer.advance(runtime.monotonic(), self.interval_s)
 
     def _find_suspects(self) -> Collection[str]:
@@ -286,7 +298,7 @@ class Averager:
         is_auxiliary = self._members.is_auxiliary(partner.peer_id)
         exchange = Exchange("initiator", partner.peer_id, exchange_id, is_auxiliary, record_expires_s=partner.expires_s)
         self._reserve(exchange, self._model.slice_bytes)
-        self.pacer.record_offer(is_accepted=False)
+        self.pacer.record_offer()
         self._open.add(exchange)
         return exchange
 
@@ -298,13 +310,13 @@ class Averager:
         exchange.is_relayed = is_relayed
         free = self._open.slices_for(exchange.partner)
         quota = self._open.slice_quota(exchange.partner, [each for each in self._open if each is not exchange])
-        if not (count := min(1 + self.pacer.affordable_slices, len(free), quota)):
+        if not (count := min(1 + self.pacer.affordable_slices, self.pacer.max_offer(len(free), self._rtt_s), quota)):
             exchange.declined = BUSY
             return None
         if self._replica.status.is_done:
             # Without steps in between, exchanges are so regular that each partner might always get the same half.
             count = self._random.randint(math.ceil(count / 2), count)
-        exchange.slices = free[: 2 * count]  # Let the responder choose from twice as many slices as needed.
+        exchange.slices = free[: max(2 * count, MIN_OFFERED)]  # Some of these will not be free at the responder.
         offer = Offer(
             protocol=PROTOCOL,
             run_id=self._run.run_id,
@@ -330,7 +342,7 @@ class Averager:
         if exchange.declined is None:
             is_free = set(answer.slices) <= set(self._open.free_slices(except_for=[exchange]))
             self._begin(exchange, answer, offer.summary.work_weight, answer.work_weight)
-            self.pacer.record_offer(is_accepted=True)
+            self.pacer.record_offer(len(answer.slices))
             if not is_free:  # This peer has yielded the slices to a crossing offer.
                 exchange.abandon(BUSY)
 
@@ -445,7 +457,7 @@ class Averager:
             exchange.abandon(refusal)
         compute_s = max(exchange.partner_compute_ms, self._compute_ms(len(exchange.slices))) / 1000
         timeout_s = IDLE_TIMEOUT_S + ROUND_TRIPS * self._rtt_s + 2 * compute_s
-        exchange.driver = ExchangeDriver(protocol, stream, self.view, timeout_s, self.pacer.allowance)
+        exchange.driver = ExchangeDriver(protocol, stream, self.view, timeout_s)
         await exchange.driver.run()
         if protocol.refusal is not None and protocol.refusal.reason == "non-finite":
             await self._measure_norm(exchange, recompute=True)  # Determine which side is at fault.
@@ -470,10 +482,8 @@ class Averager:
             exchange.bytes = stream.sent_bytes, stream.received_bytes
         self.matchmaker.record_traffic(exchange)
         self._reserve(exchange, exchange.bytes[0])
-        if exchange.protocol is not None and not self._replica.is_auxiliary:
-            self.pacer.bandwidth.add(exchange.partner, *exchange.protocol.upload)
-            if exchange.is_auxiliary:
-                self.pacer.download.add(exchange.partner, *exchange.protocol.download)
+        if exchange.protocol is not None and exchange.is_auxiliary:  # Other partners pace their frames.
+            self.pacer.download.add(exchange.partner, *exchange.protocol.download)
         if exchange.driver is not None:
             # A failed exchange also counts, since the partner may have timed out because this peer computes slowly.
             self._cpu_s = max(exchange.driver.cpu_s, 0.0 if exchange.applied else self._cpu_s)
@@ -500,7 +510,7 @@ class Averager:
         asyncio.wrap_future(self._deltas.add(exchange)).add_done_callback(record_result)
         is_trusted = self.trust.is_trusted(exchange.partner)
         self._observer.sweeps.record(len(exchange.slices) if is_trusted else 0, runtime.monotonic())
-        event = exchange.event(self._replica.status.round, self.pacer.bandwidth.bits_per_s, self.pacer.allowance)
+        event = exchange.event(self._replica.status.round, self._capacity, self.pacer.allowance)
         self._stats.done(event)
         if exchange.role == "responder":
             self.matchmaker.neighbors.accept(exchange.partner)
@@ -531,6 +541,11 @@ class Averager:
             exchange_s = min(exchange_s, FINAL_EXCHANGE_S)
         cpu_s = self._cpu_s if self._replica.device.type == "cpu" and not status.is_done else 0.0
         return 2 * max(exchange_s, cpu_s / CPU_SHARE, MIN_EXCHANGE_S)
+
+    @property
+    def _capacity(self) -> float | None:
+        """The upload bandwidth in bit/s, if it has been measured. No partner can measure that of a server."""
+        return None if self._replica.is_auxiliary else self._members.network.bandwidth.capacity
 
     def _compute_ms(self, slices: int) -> int:
         """Maximum time, in milliseconds, that this peer may spend computing without sending a message."""
@@ -566,7 +581,7 @@ class Averager:
     @property
     def claims(self) -> Claims:
         """The statistics that this peer publishes in its record."""
-        return replace(self._replica.claims, up_bits_per_s=self.pacer.bandwidth.bits_per_s, partners=self.partners)
+        return replace(self._replica.claims, up_bits_per_s=self._capacity, partners=self.partners)
 
     @property
     def is_waiting_for_step(self) -> bool:

@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from peer.averaging.protocol import MAX_FRAME_BYTES, ExchangeProtocol, ExchangeState
+from peer.averaging.protocol import ExchangeProtocol, ExchangeState
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.net.base import Stream, cancel_tasks
+from peer.net.ledbat import MIN_BITS_PER_S, MIN_FRAME_BYTES
 from peer.replica.weights_view import WeightsView
 from peer.system import runtime
 
@@ -22,7 +23,6 @@ ROUND_TRIPS = 8
 """Number of round-trip times (RTT) for which a partner may be silent, because TCP backs off after each lost packet."""
 
 MAX_EXCHANGE_S = 1200.0
-MIN_BITS_PER_S = 250e3
 """An exchange times out after `MAX_EXCHANGE_S` or the time it would take at `MIN_BITS_PER_S`, whichever is longer."""
 
 MIN_PROGRESS = 1 / 256
@@ -32,15 +32,6 @@ MIN_PROGRESS_BYTES = 16 * 1024
 The threshold is `MIN_PROGRESS` times the size of the exchange, capped at `MIN_PROGRESS_BYTES`. This
 threshold prevents a partner from occupying an exchange slot by sending data very slowly.
 """
-
-FRAME_S = 0.17
-"""Time in which the allowance pays for one frame, in seconds.
-
-A busy machine handles only a few dozen messages per second. With shorter frames, that would be measured as a low
-bandwidth, which would shrink the frames further. Longer ones lower the throughput at a high latency.
-"""
-
-MIN_FRAME_BYTES = 2 * 1024
 
 STOPPING = Refusal("stopping", "this peer is stopping")
 INTERNAL_ERROR = Refusal("error", "an unexpected exception has ended the exchange; the 'error' alarm has the details")
@@ -55,16 +46,13 @@ class ExchangeDriver:
         view: Access to this peer's weights.
         idle_timeout_s: Maximum time to wait for the partner to make progress. The responder has not timed an offer on
             this connection, so it raises the timeout to `ROUND_TRIPS` times its wait for the first message.
-        bits_per_s: This peer's allowance, which determines the size of the frames.
 
     Attributes:
         cpu_s: CPU time used for encoding so far, in seconds.
         compute_s: The longest wall time for computing a leg, including waits for a core, the GPU and the weights.
     """
 
-    def __init__(
-        self, protocol: ExchangeProtocol, stream: Stream, view: WeightsView, idle_timeout_s: float, bits_per_s: float
-    ) -> None:
+    def __init__(self, protocol: ExchangeProtocol, stream: Stream, view: WeightsView, idle_timeout_s: float) -> None:
         self.cpu_s = 0.0
         self.compute_s = 0.0
         self._protocol = protocol
@@ -72,7 +60,6 @@ class ExchangeDriver:
         self._view = view
         self._idle_timeout_s = idle_timeout_s
         self._knows_rtt = protocol.state is ExchangeState.INITIATING
-        self._max_frame_bytes = min(MAX_FRAME_BYTES, int(FRAME_S * bits_per_s / 8))
         self._size_bytes = sum(protocol.layout.leg_bytes)
         self._max_s = max(MAX_EXCHANGE_S, 8 * self._size_bytes / MIN_BITS_PER_S)
         self._wake_sender = asyncio.Event()
@@ -159,8 +146,8 @@ class ExchangeDriver:
         # If the stream has failed, the receiving task reports the reason, which may be an Abort from the partner.
         with suppress(Unreachable):
             while True:
-                # Frames start small, so that the partner can time them even if the bandwidth is overestimated.
-                frame_bytes = max(MIN_FRAME_BYTES, min(self._max_frame_bytes, protocol.sent_bytes // 2))
+                # Frames start small, so that the partner can time its download even if a leg is short.
+                frame_bytes = max(MIN_FRAME_BYTES, min(self._stream.frame_bytes, protocol.sent_bytes // 2))
                 if (message := protocol.next_message(frame_bytes)) is not None:
                     await self._stream.send(message, self._max_s)
                 elif protocol.ended:

@@ -74,7 +74,11 @@ class SwarmObserver:
         members = self._members
         live = [each for each in members.trainers if members.is_possible(each.summary)]
         idle = {each.peer_id for each in live if not self._stats.trust.is_trusted(each.peer_id)} | {*suspects}
-        sweep_s = self.sweeps.estimate(runtime.monotonic(), self._pacer.sweep_s, replica.status.round_s)
+        status = replica.status
+        # A household's upload lowers the allowance at once, but the measured duration only as far as it lasts.
+        min_idle_s = max(status.round_s, self._pacer.sweep_s)
+        sweep_s = self.sweeps.estimate(runtime.monotonic(), self._pacer.idle_sweep_s, min_idle_s)
+        self._pacer.useful_sweep_s = 0.0 if status.is_done else replica.useful_sweep_s
         replica.queue.send("swarm", partial(replica.observe_swarm, live, members.count, idle))
         if self._run.exchange.per_round:
             replica.queue.send("mixing", partial(replica.observe_mixing, sweep_s, self._stats.divergence.median))
@@ -114,10 +118,10 @@ class SwarmObserver:
             self._stats.check_minimum("slow-device", own / typical, MIN_RELATIVE_SPEED, detail)
         round_s = self._run.round_seconds or self._replica.status.round_s
         if live and self._pacer.is_allowance_known and round_s:
-            sweep_s = self._pacer.sweep_s
+            sweep_s = self._pacer.idle_sweep_s
             detail = (
                 f"this peer needs {duration(sweep_s)} to exchange the model once, so most of its work is lost. Allow "
-                f"{rate(self._pacer.allowance * sweep_s / round_s)} for exchanges (--max-upload, --share), or choose a "
-                "smaller model"
+                f"{rate(self._pacer.idle_allowance * sweep_s / round_s)} for exchanges (--max-upload, --share), or "
+                "choose a smaller model"
             )
             self._stats.check_minimum("slow-upload", round_s / sweep_s, 1 / MAX_SWEEP_ROUNDS, detail)

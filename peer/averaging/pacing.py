@@ -1,14 +1,13 @@
 """Decides when a peer starts an exchange and how many slices the exchange covers.
 
-Each peer has a token bucket that fills at the peer's *allowance*, which is a share of its upload bandwidth. Every
-exchange is paid for from the buckets of both peers:
+Each peer has a token bucket that fills at the peer's *allowance*, which is most of the upload bandwidth that its
+household leaves idle (see `peer.net.ledbat`). Every exchange is paid for from the buckets of both peers:
 
 * A peer offers an exchange as soon as its bucket holds one slice, but not more often than a minimum interval allows. It
   offers as many slices as the bucket holds.
 * The responder may go into debt by one interval's worth of tokens, because its bucket is usually close to empty.
 
 If exchanges are delayed, tokens accumulate and the next exchanges are larger, so delay does not lower the throughput.
-The bandwidth is measured from the typical spacing of frames at the receiver, which does not depend on the delay either.
 """
 
 from __future__ import annotations
@@ -18,26 +17,25 @@ from collections import defaultdict, deque
 from dataclasses import dataclass, replace
 from statistics import median_high
 
-START_BITS_PER_S = 1e6
-"""Bandwidth assumed before the first measurement, in bit/s.
+from peer.net.ledbat import Bandwidth
 
-The value is low, because exchanges that pile up on a slower connection would each measure only a part of its bandwidth.
+UPLOAD_SHARE = 0.8
+"""Fraction of the available upload bandwidth that exchanges use, as measured by benchmarks/upload.py.
+
+Headers take most of the rest. Partners take turns, so exchanges would pile up if they were to fill the last gaps.
 """
 
 SERVER_BITS_PER_S = 800e6
 """Allowance of an auxiliary peer without an upload limit, in bit/s."""
 
 MEASUREMENTS = 16
-"""Number of recent exchanges from which the bandwidth is estimated."""
+"""Number of recent exchanges from which the download bandwidth is estimated."""
 
 TIMING_ERROR_S = 0.005
 """Time added to each measurement, so that frames that are delivered in one burst do not give an unbounded rate."""
 
 SAMPLE_S = 0.02
 """Minimum duration of one sample of the arrival rate. Shorter samples would measure the scheduling of threads."""
-
-NEAR_LIMIT = 0.8
-"""A measured rate above this fraction of the upload limit is attributed to the limit instead of the connection."""
 
 BURST_S = 15.0
 """Capacity of the bucket in seconds of allowance. It covers the time that an offer takes at a 4 s round-trip time."""
@@ -51,6 +49,12 @@ MIN_EXCHANGE_BYTES = 2048
 OFFERS_PER_INTERVAL = 4
 """Maximum number of offers per interval while none is accepted. Each offer costs a request and a log entry."""
 
+CATCH_UP, OFFER_ROUND_TRIPS = 1.5, 4
+"""While all slices are free, an offer may spend this multiple of the allowance of one interval or these round trips."""
+
+CHEAP_BITS_PER_S = 2e6
+"""A rate that a peer spends even if the forecast, which is only an estimate, promises little for it."""
+
 TIMED_SWEEPS = 4
 
 
@@ -59,27 +63,32 @@ class BandwidthBudget:
     """The user's bandwidth limits for exchanges.
 
     Attributes:
-        share: Fraction of the measured bandwidth that exchanges may use.
+        share: Maximum fraction of the connection's capacity that exchanges may use.
         max_upload: Maximum upload rate in bit/s, or None for no limit.
         max_download: Maximum download rate in bit/s, or None for no limit.
         is_server: Whether the connection is faster than any partner's, so that no single partner can measure it.
     """
 
-    share: float = 0.5
+    share: float = 1.0
     max_upload: float | None = None
     max_download: float | None = None
     is_server: bool = False
 
-    def allowance(self, bandwidth: float) -> float:
-        """Return the rate at which exchanges may upload, given the measured bandwidth. Both are in bit/s.
+    def allowance(self, available: float, capacity: float | None = None) -> float:
+        """Return the rate at which exchanges may upload. All rates are in bit/s.
 
         An exchange downloads a similar amount as it uploads, so the download limit also applies.
+
+        Args:
+            available: The upload bandwidth that other traffic leaves.
+            capacity: The upload bandwidth without other traffic, if that is more.
         """
         if self.is_server:
             return min(self.max_upload or SERVER_BITS_PER_S, self.max_download or math.inf)
-        max_upload = self.max_upload or math.inf
-        # The measurement passes through the rate limiter, so it cannot show by how much the connection is faster.
-        upload = max_upload if bandwidth >= NEAR_LIMIT * max_upload else self.share * bandwidth
+        upload = min(UPLOAD_SHARE * available, self.share * (capacity or available))
+        # The measurement ends at the limit, so it cannot show by how much the connection is faster.
+        if self.max_upload and available >= self.max_upload:
+            upload = self.max_upload
         return min(upload, self.max_download or math.inf)
 
 
@@ -119,17 +128,17 @@ class ArrivalTimer:
 
 
 class BandwidthEstimator:
-    """Estimates the upload bandwidth from the rates at which partners received recent legs. No probes are sent."""
+    """Estimates the download bandwidth from the rates at which recent legs have arrived. No probes are sent."""
 
     def __init__(self) -> None:
         self._rates: deque[tuple[str, float]] = deque(maxlen=MEASUREMENTS)
         self.bits_per_s: float | None = None
 
     def add(self, partner: str, size_bytes: int, seconds: float) -> None:
-        """Record that a partner received `size_bytes` bytes within `seconds`, and update `bits_per_s`.
+        """Record that `size_bytes` bytes from a partner arrived within `seconds`, and update `bits_per_s`.
 
-        Slow partners and concurrent uploads lower some of the rates, so each partner votes with its upper quartile. The
-        estimate is the highest rate that more than a third of the partners confirm.
+        Slow partners and concurrent downloads lower some of the rates, so each partner votes with its upper quartile.
+        The estimate is the highest rate that more than a third of the partners confirm.
         """
         if not size_bytes:
             return
@@ -151,14 +160,17 @@ class Pacer:
         slices: Number of slices of the model.
 
     Attributes:
-        bandwidth: The estimate of the upload bandwidth. The caller adds the measurements.
-        download: The same for the download from auxiliary peers.
+        bandwidth: The upload bandwidth. The caller keeps it up to date.
+        download: The estimate of the download bandwidth from auxiliary peers. The caller adds the measurements.
+        useful_sweep_s: The duration of a sweep below which this peer gains almost nothing. It limits the peer's own
+            offers, but not those of thinner partners, which still gain. The caller keeps it up to date.
         min_slices: Number of slices that this peer saves up for before it makes an offer.
     """
 
     def __init__(self, budget: BandwidthBudget, slice_bytes: float, now_s: float, slices: int = 1) -> None:
         self.slices = slices
-        self.bandwidth = BandwidthEstimator()
+        self.bandwidth = Bandwidth()
+        self.useful_sweep_s = 0.0
         self.download = BandwidthEstimator()
         self._budget = budget
         self._slice_bytes = slice_bytes
@@ -172,7 +184,7 @@ class Pacer:
     @property
     def allowance(self) -> float:
         """The rate at which exchanges may upload, in bit/s."""
-        return self._budget.allowance(self.bandwidth.bits_per_s or START_BITS_PER_S)
+        return self._budget.allowance(*self.bandwidth)
 
     @property
     def sweep_s(self) -> float:
@@ -180,9 +192,19 @@ class Pacer:
         return 8 * self._slice_bytes * self.slices / self.allowance
 
     @property
+    def idle_allowance(self) -> float:
+        """The allowance while the household uploads nothing else, in bit/s."""
+        return self._budget.allowance(self.bandwidth.capacity or self.bandwidth.available)
+
+    @property
+    def idle_sweep_s(self) -> float:
+        """The same as `sweep_s` for `idle_allowance`."""
+        return 8 * self._slice_bytes * self.slices / self.idle_allowance
+
+    @property
     def is_allowance_known(self) -> bool:
         """Whether `allowance` follows from a measurement or from the user's limits, rather than from an assumption."""
-        return self.bandwidth.bits_per_s is not None or self.allowance == self._budget.allowance(math.inf)
+        return self.bandwidth.capacity is not None or self.allowance == self._budget.allowance(math.inf)
 
     @property
     def download_allowance(self) -> float:
@@ -192,8 +214,8 @@ class Pacer:
 
     @property
     def is_upload_limited(self) -> bool:
-        """Whether the allowance, rather than the minimum interval between two offers, limits this peer's exchanges."""
-        return self.sweep_s > self._interval_s
+        """Whether the allowance, rather than the time between two offers, limits this peer's exchanges."""
+        return self.sweep_s > self._interval_s and not self._useful_slice_s
 
     @property
     def has_surplus(self) -> bool:
@@ -211,6 +233,18 @@ class Pacer:
         """Return the number of slices that this peer can offer now, or 0 if no offer is due."""
         is_due = self._now_s >= self._next_offer_s and self._balance_bytes >= self._min_bytes
         return self.affordable_slices if is_due else 0
+
+    def max_offer(self, free_slices: int, rtt_s: float = 0.0) -> int:
+        """Return the maximum number of slices in an offer, however many tokens have accumulated.
+
+        The two sides of an exchange send in turns, so only several concurrent exchanges keep an uplink busy. Offers
+        therefore shrink as the free slices run out.
+        """
+        period_s = max(self._interval_s, OFFER_ROUND_TRIPS * rtt_s)
+        count = CATCH_UP * self._bytes_in(period_s) / self._slice_bytes * free_slices / self.slices
+        if self._useful_slice_s:
+            count = min(count, self._interval_s / self._useful_slice_s)
+        return min(free_slices, max(self.min_slices, math.ceil(count)))
 
     @property
     def next_offer_in_s(self) -> float:
@@ -239,13 +273,22 @@ class Pacer:
         needed_bytes = max(0.0, self._slice_bytes - self._credit_bytes(is_early))
         return max(0.0, needed_bytes - self._balance_bytes) / self._bytes_in(1.0)
 
-    def record_offer(self, is_accepted: bool) -> None:
+    def record_offer(self, accepted_slices: int = 0) -> None:
         """Postpone the next offer. Call this method when an offer is made, and again if it is accepted."""
-        self._next_offer_s = self._now_s + self._interval_s / (1 if is_accepted else OFFERS_PER_INTERVAL)
+        wait_s = self._interval_s / OFFERS_PER_INTERVAL
+        if accepted_slices:
+            wait_s = max(self._interval_s, accepted_slices * self._useful_slice_s)
+        self._next_offer_s = self._now_s + wait_s
 
     def spend(self, size_bytes: float) -> None:
         """Take tokens from the bucket. A negative size returns tokens that were reserved but not used."""
         self._balance_bytes -= size_bytes
+
+    @property
+    def _useful_slice_s(self) -> float:
+        """Time between two slices that this peer offers at the useful rate, or 0 if the allowance is lower."""
+        slice_s = min(self.useful_sweep_s / self.slices, 8 * self._slice_bytes / CHEAP_BITS_PER_S)
+        return 2 * slice_s if slice_s * self.slices > self.sweep_s else 0.0
 
     def _credit_bytes(self, is_early: bool) -> float:
         return (-1 if is_early else 1) * max(self._min_bytes, self._bytes_in(self._interval_s))

@@ -23,7 +23,6 @@ sends the messages returned by `next_message`.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from enum import Enum
 
@@ -32,6 +31,7 @@ from torch import Tensor
 from peer.averaging.delta import Batch, Delta, ExchangeLayout
 from peer.averaging.pacing import ArrivalTimer
 from peer.errors import ProtocolError, Refusal, refusal_from_peer
+from peer.net.base import MAX_FRAME_BYTES
 from peer.net.wire.peer_pb2 import Abort, Ack, Commit, Done, Frame, Message
 
 
@@ -85,9 +85,6 @@ FINAL = frozenset({ExchangeState.APPLIED, ExchangeState.ABORTED, ExchangeState.I
 MESSAGE_EVENTS = {event.value: event for event in Event if event not in (Event.COMMIT_SENT, Event.LOST)}
 """Mapping from the name of a message body to the event that it triggers."""
 
-MAX_FRAME_BYTES = 64 * 1024
-"""Maximum payload size of a frame in bytes. It takes 2 s at 250 kbit/s, which is well within the idle timeout."""
-
 ACK_S = 0.5
 """Interval between acknowledgments while a leg is arriving. They distinguish a slow transfer from a lost connection."""
 
@@ -113,8 +110,7 @@ class ExchangeProtocol:
         sent_bytes: Payload bytes sent so far.
         received_bytes: Payload bytes received so far.
         acked_bytes: Payload bytes that the partner has acknowledged so far.
-        upload: The longest part of an outgoing leg whose arrival the partner has timed, as (bytes, seconds).
-        download: The same for the incoming legs.
+        download: The longest part of an incoming leg whose arrival has been timed, as (bytes, seconds).
     """
 
     def __init__(
@@ -134,7 +130,6 @@ class ExchangeProtocol:
         self.sent_bytes = 0
         self.received_bytes = 0
         self.acked_bytes = 0
-        self.upload = (0, 0.0)
         self.download = (0, 0.0)
         self._own_legs = (2,) if self.is_encoder else (1, 3)
         self._seed = seed
@@ -258,23 +253,19 @@ class ExchangeProtocol:
         self._incoming += payload
         self.received_bytes += len(payload)
         is_complete = len(payload) == missing_bytes
-        timer = self._timer
-        if timer.size_bytes and (is_complete or now_s >= self._acked_s + ACK_S):
+        if self._timer.size_bytes and (is_complete or now_s >= self._acked_s + ACK_S):
             self._acked_s = now_s
-            ack = Ack(received_bytes=self.received_bytes, timed_bytes=timer.size_bytes, seconds=timer.seconds)
-            self._control = [Message(ack=ack)]
+            self._control = [Message(ack=Ack(received_bytes=self.received_bytes))]
         if is_complete:
-            self.download = max(self.download, (timer.size_bytes, timer.seconds))
+            self.download = max(self.download, (self._timer.size_bytes, self._timer.seconds))
             self._add_leg(self._incoming)
             self._incoming = bytearray()
 
     def _receive_ack(self, ack: Ack) -> None:
-        is_in_range = self.acked_bytes <= ack.received_bytes <= self.sent_bytes
-        if not (is_in_range and ack.timed_bytes <= ack.received_bytes and 0 <= ack.seconds < math.inf):
+        if not self.acked_bytes <= ack.received_bytes <= self.sent_bytes:
             detail = f"received an invalid ack for {ack.received_bytes} of {self.sent_bytes} bytes"
             raise ProtocolError("malformed", detail)
         self.acked_bytes = ack.received_bytes
-        self.upload = max(self.upload, (ack.timed_bytes, ack.seconds))
 
     # ------------------------------------------------------------------ endings
 

@@ -59,7 +59,7 @@ def merge_uploads(uploads: Sequence[Upload]) -> Upload:
 
 
 def limiting_option(allowance_bits_per_s: float, max_upload: float | None, max_download: float | None) -> str:
-    """Return the command line option that determines an allowance. All rates are in bit/s."""
+    """Return what determines an allowance. All rates are in bit/s."""
     if allowance_bits_per_s == max_upload:
         return "--max-upload"
-    return "--max-download" if allowance_bits_per_s == max_download else "--share"
+    return "--max-download" if allowance_bits_per_s == max_download else "the idle bandwidth or --share"

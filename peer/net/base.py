@@ -16,6 +16,7 @@ from typing import Any, Literal, Protocol, TypeVar
 from peer.errors import Refusal, Unreachable
 from peer.net.addresses import location_of
 from peer.net.dht_keys import SwarmSize
+from peer.net.ledbat import Bandwidth
 from peer.net.link_scope import describe_attempts
 from peer.net.proxy import describe_proxy
 from peer.net.records.member import Claims as Claims
@@ -28,6 +29,9 @@ T = TypeVar("T")
 
 LONGEST_LIFE_S = 300.0
 """Maximum lifetime of a DHT value, in seconds. Values with a longer remaining lifetime are ignored."""
+
+MAX_FRAME_BYTES = 64 * 1024
+"""Maximum payload size of a frame in bytes."""
 
 STAGGER_S = 0.5
 STRAGGLER_S = 1.0
@@ -208,7 +212,7 @@ class Stream(Protocol):
     """A bidirectional, ordered stream of messages between two peers.
 
     `send` and `receive` raise `Unreachable` when the other side disconnects or does not respond within the timeout.
-    Time spent waiting for this peer's own rate limits (`peer.net.limits`) does not count towards the timeout.
+    Time spent waiting for this peer's own rate limits or for a frame's turn does not count towards the timeout.
     """
 
     @property
@@ -222,6 +226,10 @@ class Stream(Protocol):
     @property
     def is_relayed(self) -> bool:
         """Whether the stream's traffic passes through a relay. Relays have limited bandwidth."""
+
+    @property
+    def frame_bytes(self) -> int:
+        """The payload size that currently suits a frame, which is at most `MAX_FRAME_BYTES`."""
 
     async def send(self, message: Message, timeout_s: float) -> None:
         """Send a message.
@@ -287,6 +295,13 @@ class Network(Protocol):
     @property
     def peer_id(self) -> str:
         """The id of this peer."""
+
+    @property
+    def bandwidth(self) -> Bandwidth:
+        """The upload bandwidth of this peer's connection."""
+
+    def disable_pacing(self) -> None:
+        """Send frames as fast as TCP allows, because this peer is a server."""
 
     @property
     def transferred_bytes(self) -> int:

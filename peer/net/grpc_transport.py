@@ -27,7 +27,7 @@ from google.protobuf.message import DecodeError
 
 from peer.errors import ConfigError, PeerError, ProtocolError, Unreachable, printable
 from peer.net.addresses import LOOPBACK, format_address, ip_version, parse_peer, with_key
-from peer.net.base import Serve, cancel_tasks
+from peer.net.base import MAX_FRAME_BYTES, Serve, cancel_tasks
 from peer.net.identity import (
     NAME,
     SHARED_ISSUER,
@@ -113,6 +113,7 @@ class _GrpcStream:
     """Base class for both ends of a stream. Each instance wraps a gRPC call that has `read` and `write` methods."""
 
     is_relayed = False
+    frame_bytes = MAX_FRAME_BYTES
 
     def __init__(self, call: Any, limits: RateLimits) -> None:
         self.sent_bytes = 0

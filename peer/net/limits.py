@@ -179,14 +179,14 @@ class RateLimits:
         self.received_bytes = 0
         self._counting = Lock()
         self.limits_download = max_download is not None
-        self._max_upload = max_upload
+        self.max_upload = max_upload
         self._relay_share = relay_share
         self._up = _bucket(max_upload)
         self._down = _bucket(max_download)
 
     def relay_bits_per_s(self, is_server: bool) -> float:
         """Return the maximum rate of relayed traffic in bit/s, or 0 if relaying is disabled."""
-        return self._relay_share * (self._max_upload or (SERVER_BITS_PER_S if is_server else HOME_BITS_PER_S))
+        return self._relay_share * (self.max_upload or (SERVER_BITS_PER_S if is_server else HOME_BITS_PER_S))
 
     async def wait_to_send(self, size_bytes: int, closed: asyncio.Future[Any]) -> bool:
         """Wait until the upload limit allows a message to be sent, then add the message size to `sent_bytes`.

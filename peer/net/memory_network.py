@@ -2,6 +2,7 @@
 
 Each peer has a `MemoryNetwork` on a shared `MemoryHub`. Messages are serialized, as with gRPC. They queue for the
 sender's uplink and the receiver's downlink. Packet loss, TCP slow start and the latency of the DHT are not modeled.
+No other traffic shares a connection, so frames are not paced, and a peer knows its bandwidth without measuring it.
 """
 
 from __future__ import annotations
@@ -14,8 +15,9 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from peer.errors import PeerError, Unreachable
-from peer.net.base import Access, BootstrapFailure, Member, Reachability, Serve, StaleLink, Stream
+from peer.net.base import MAX_FRAME_BYTES, Access, BootstrapFailure, Member, Reachability, Serve, StaleLink, Stream
 from peer.net.dht_keys import SwarmSize, key_of
+from peer.net.ledbat import MIN_FRAME_BYTES, Bandwidth
 from peer.net.lookup import look_up
 from peer.net.records.liveness import RETENTION_S
 from peer.net.wire.peer_pb2 import Message
@@ -23,6 +25,12 @@ from peer.system import runtime
 
 PIPE_BYTES = 4 << 20
 MAX_MESSAGE_BYTES = 4 << 20  # same as gRPC
+
+MAX_BITS_PER_S = 1e9
+"""The bandwidth that an unlimited connection reports."""
+
+FRAME_S = 0.1
+"""Duration of a frame. Shorter frames would cost more events, and there is no household whose traffic they delay."""
 
 
 @dataclass(frozen=True)
@@ -135,6 +143,15 @@ class MemoryNetwork:
 
     def set_paused(self, is_paused: bool) -> None:
         """Do nothing, because this network has neither relays nor DHT nodes."""
+
+    @property
+    def bandwidth(self) -> Bandwidth:
+        """The upload bandwidth of `connection`."""
+        bits_per_s = min(self.connection.up_bits_per_s, MAX_BITS_PER_S)
+        return Bandwidth(bits_per_s, bits_per_s)
+
+    def disable_pacing(self) -> None:
+        """Do nothing, because this network does not pace frames."""
 
     def set_access(self, access: Access) -> None:
         """Do nothing, since a hub needs no bootstrap nodes."""
@@ -347,6 +364,11 @@ class _End:
         self._inbox: deque[tuple[float, bytes]] = deque()  # with the time of arrival
         self._waiting_bytes = 0
         self._closed = False
+
+    @property
+    def frame_bytes(self) -> int:
+        """The payload that this end's uplink carries in `FRAME_S` seconds."""
+        return int(max(MIN_FRAME_BYTES, min(MAX_FRAME_BYTES, FRAME_S * self._own.connection.up_bits_per_s / 8)))
 
     async def send(self, message: Message, timeout_s: float) -> None:
         """Send a message as soon as the other side's inbox has room."""

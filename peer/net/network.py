@@ -31,6 +31,7 @@ from peer.net.base import (
     Access,
     BootstrapFailure,
     Claims,
+    IncomingStream,
     Member,
     Reachability,
     Serve,
@@ -43,15 +44,17 @@ from peer.net.dht import Dht, sign_record, verified_record
 from peer.net.dht_keys import SwarmSize
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.hivemind_node import load_ports, save_ports
-from peer.net.identity import FILE_NAME, Identity
+from peer.net.identity import FILE_NAME, Identity, peer_id_of
 from peer.net.interfaces import local_hosts, source_host, vpn_hosts
 from peer.net.lan_discovery import Announcement, LanDiscovery, is_own_address, own_host
+from peer.net.ledbat import Bandwidth
 from peer.net.limits import LoadMonitor, RateLimits
 from peer.net.link_monitor import CHECK_S, LinkMonitor
 from peer.net.nat_traversal import NatTraversal
 from peer.net.reachability import ReachabilityMonitor
 from peer.net.relay import RelayServer
 from peer.net.tickets import has_ticket, make_ticket
+from peer.net.uplink import Uplink
 from peer.system.files import write_atomically
 from peer.system.tasks import start_service
 
@@ -144,6 +147,7 @@ class InternetNetwork:
         self._announce = (host, outside or None) if announce else None
         self._limits = limits or RateLimits()
         self._transport = GrpcTransport(identity, limits=self._limits)
+        self._uplink = Uplink(self._limits.max_upload)
         self._secret = endpoint.secret
         self._ticket = make_ticket(self._secret, self.peer_id)
         self._is_public = endpoint.dht_first
@@ -188,7 +192,7 @@ class InternetNetwork:
         async with AsyncExitStack() as undo:
             undo.push_async_callback(self.close)
             port, dht_port = self._ports if any(self._ports) else await asyncio.to_thread(load_ports, self._home)
-            await self._transport.start(lambda stream: self._serve(stream), port, self._relay, self._listen)
+            await self._transport.start(self._accept, port, self._relay, self._listen)
             if self._announce is not None and not await _is_resolvable(self._host):
                 logger.warning(
                     "the announced name '%s' cannot be resolved from this machine, so other peers may be unable to "
@@ -234,6 +238,15 @@ class InternetNetwork:
         self._relay.is_paused = is_paused
         if self._tasks:
             self._tasks = [*(each for each in self._tasks if not each.done()), start_service(self._choose_dht_mode())]
+
+    @property
+    def bandwidth(self) -> Bandwidth:
+        """The upload bandwidth that the streams have found."""
+        return self._uplink.controller.bandwidth
+
+    def disable_pacing(self) -> None:
+        """Send frames as fast as TCP allows."""
+        self._uplink.is_paced = False
 
     @property
     def transferred_bytes(self) -> int:
@@ -372,6 +385,14 @@ class InternetNetwork:
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
         """Open a stream to a peer, preferring its address on the local network."""
+        stream = await self._open_stream(address, timeout_s)
+        public_key, *_ = parse_peer(split_relay(address)[0])
+        return self._uplink.pace(stream, peer_id_of(public_key), is_dialed=True)
+
+    async def _accept(self, stream: IncomingStream) -> None:
+        await self._serve(self._uplink.pace(stream, stream.peer_id, is_dialed=False))
+
+    async def _open_stream(self, address: str, timeout_s: float) -> Stream:
         local = self._lan.local_address(address) if self._lan is not None else None
         if local is not None and local != address:
             local_timeout_s = min(LAN_DIAL_TIMEOUT_S, timeout_s / 2)

@@ -50,7 +50,7 @@ class SwarmConfig:
         quota: Monthly limit on the combined upload and download traffic, in bytes.
         max_disk: Disk budget for checkpoints, in bytes. The default depends on the model size.
         hours: Hours during which to train, in local time.
-        share: Fraction of the measured bandwidth that exchanges may use.
+        share: Maximum fraction of the upload bandwidth that exchanges may use, even if the connection is idle.
         relay: Whether to relay traffic for peers behind NAT.
         serve: Whether to keep serving the model after the run has ended.
         checkpoint: Checkpoint to resume from, such as "best". Defaults to the latest checkpoint.
@@ -79,7 +79,7 @@ class SwarmConfig:
     quota: Annotated[int, BeforeValidator(toml.from_text(units.parse_size))] | None = None
     max_disk: Annotated[int, BeforeValidator(toml.from_text(units.parse_size))] | None = None
     hours: Annotated[DailyHours, BeforeValidator(toml.from_text(DailyHours.parse))] | None = None
-    share: Annotated[float, Field(ge=0.01, le=1)] = 0.5
+    share: Annotated[float, Field(ge=0.01, le=1)] = 1.0
     relay: bool = True
     serve: bool = False
     checkpoint: str | None = None

@@ -47,7 +47,7 @@ from peer.replica.step_queue import StepQueue
 from peer.replica.weights_lock import WeightsLock
 from peer.run.amendment import Amendment
 from peer.run.definition import Run
-from peer.run.forecast import Forecast, Machine
+from peer.run.forecast import Forecast, Machine, run_seconds, useful_sweep_s
 from peer.run.pace import Pace
 from peer.system.profiling import profiled
 
@@ -109,6 +109,7 @@ class Replica:
         weights_status: See `ReplicaStatus.weights`.
         revision: See `ReplicaStatus.revision`.
         sweep_s: Time in which this peer exchanges the whole model once, in seconds, or infinity.
+        useful_sweep_s: The time below which faster sweeps gain almost nothing, at most a round, or 0 if it is unknown.
         outer: The gain, lag and learning rate multiplier that are currently in effect.
         is_auxiliary: Whether this is a `peer.replica.auxiliary.AuxiliaryReplica`.
     """
@@ -147,6 +148,7 @@ class Replica:
         self._fingerprint: Fingerprint | None = None
         self._rejected: tuple[str, ...] = ()
         self.sweep_s = math.inf
+        self.useful_sweep_s = 0.0
         self._slowest_step_s = 0.0
         self._divergence: float | None = None
         self.outer = OuterSettings()
@@ -485,6 +487,15 @@ class Replica:
         machines = [Machine(clock.work_per_s, self.sweep_s, step_s=clock.step_s), *self._others]
         return Forecast.of(machines, clock.max_steps * clock.step_s, clock.budget or math.inf)
 
+    def _find_useful_sweep_s(self) -> float:
+        """Return the duration of a sweep below which this peer gains almost nothing, or 0 if it is not known."""
+        clock = self.clock
+        if self.run.exchange.non_iid or not (self._others and clock.work_per_s):
+            return 0.0
+        machines = [Machine(clock.work_per_s, self.sweep_s), *self._others]
+        run_s = run_seconds(machines, clock.max_steps * clock.step_s, clock.budget or math.inf)
+        return min(useful_sweep_s(machines, run_s), clock.round_s)
+
     @property
     def claims(self) -> Claims:
         """The training statistics that this peer publishes."""
@@ -529,6 +540,7 @@ class Replica:
             for each, speed in zip(sample, speeds, strict=True)
             if speed and each.claims.tokens_per_s and each.claims.sweep_s
         ]
+        self.useful_sweep_s = self._find_useful_sweep_s()
         batch = median_low([clock.mean_step_work, *(each.claims.step_work or clock.mean_step_work for each in sample)])
         self._speeds = SwarmSpeeds.of(clock.work_per_s, useful, peers, clock.mean_step_work / (batch or 1.0))
         if self.run.exchange.equal_weights:

@@ -25,6 +25,9 @@ DELAY_STEPS = 2.0
 AUXILIARY_GAIN = 2.5
 """Factor by which an auxiliary peer multiplies the effect of the sweeps of a peer whose upload is the limit."""
 
+TOLERATED_LOSS = 0.05
+"""Fraction of its work that a peer gives up to save traffic. Twice the upload would then gain about 2%."""
+
 FIBER_RATIO = 8.0
 """A member with this many times a peer's upload serves it about as well as an auxiliary peer does."""
 
@@ -122,3 +125,11 @@ def estimate_speedup(machines: Sequence[Machine], run_s: float) -> float:
         return float(1 / (1 + MIXING_COST * (total_weight - 1) / sweeps**SWEEPS_EXPONENT))
 
     return sum(each.count * each.speed / fastest * efficiency(each) for each in machines)
+
+
+def useful_sweep_s(machines: Sequence[Machine], run_s: float) -> float:
+    """Return the duration of a sweep at which a peer loses only `TOLERATED_LOSS` of its work to slow mixing."""
+    fastest = max(each.speed for each in machines)
+    total_weight = sum(each.count * math.sqrt(each.speed / fastest) for each in machines)
+    sweeps = (MIXING_COST * max(1.0, total_weight - 1) / TOLERATED_LOSS) ** (1 / SWEEPS_EXPONENT)
+    return float(run_s / sweeps)

@@ -31,7 +31,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator, Field
 
 from peer.averaging.delta import SlicedModel
-from peer.averaging.pacing import BandwidthBudget
+from peer.averaging.pacing import UPLOAD_SHARE
 from peer.errors import ConfigError
 from peer.lm.daemon.config import Config, Epochs
 from peer.lm.daemon.run_data import DataSources, plan_length, with_own_batch
@@ -151,7 +151,7 @@ class Experiment:
         if self.sweeps is None:
             return links
         bits_per_s = self.sweeps * self.sweep_bits / (self.run.rounds * self.round_s(links))
-        return links.with_upload(bits_per_s / BandwidthBudget().share / 1e6)
+        return links.with_upload(bits_per_s / UPLOAD_SHARE / 1e6)
 
     @property
     def sweep_bits(self) -> float:

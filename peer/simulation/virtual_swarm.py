@@ -26,6 +26,7 @@ from typing import TypeVar
 
 from peer.auxiliary import mix
 from peer.averaging.averager import Averager
+from peer.averaging.pacing import UPLOAD_SHARE
 from peer.events import EventRecord
 from peer.lm.training.evaluation import mean_loss
 from peer.net.identity import Identity
@@ -225,10 +226,9 @@ class _Machine:
         self._online = None
 
     def _start(self, script: Callable[[Swarm], None], serve: bool = False) -> asyncio.Future[None]:
-        # The exchanges of a tiny model are too short to measure the bandwidth well, so the peer's share is a limit.
-        max_upload = SwarmConfig.share * self.network.connection.up_bits_per_s
-        config = SwarmConfig(max_upload=max_upload, share=1.0) if max_upload < math.inf else SwarmConfig()
-        config = replace(config, serve=serve)
+        # An auxiliary peer does not derive its allowance from its connection, so all peers are given theirs as a limit.
+        max_upload = UPLOAD_SHARE * self.network.connection.up_bits_per_s
+        config = SwarmConfig(max_upload=max_upload if max_upload < math.inf else None, serve=serve)
         self._online = Swarm(
             self._run, self.home.path, organize=False, config=config, on_event=self._on_event, network=self.network
         )

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from cachetools import LRUCache
 
-from peer.errors import ProtocolError, Refusal
+from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream, refuse
 from peer.net.wire.peer_pb2 import (
@@ -37,6 +37,7 @@ from peer.statesync.state_file import Source, StateFile
 from peer.statesync.transfer import FRAGMENT_BYTES, IDLE_TIMEOUT_S, SLOW_TIMEOUT_S, check_request
 from peer.statesync.witnesses import sketch_blocks
 from peer.system import files, runtime
+from peer.system.tasks import background
 
 MAX_READERS = 8
 """Maximum number of peers that download at the same time. Further requests are refused as "busy"."""
@@ -49,6 +50,12 @@ The sooner the first ones are complete, the sooner they serve the others, so the
 
 MAX_CALLERS = 256
 
+MAX_REQUESTS = 8
+"""Number of a reader's requests that are received before they are answered."""
+
+MAX_BLOCK_S = 3600.0
+"""Maximum time between two requests while blocks are being sent, which covers the lowest rate of a stream."""
+
 SNAPSHOT_BYTES_PER_S = 1_000_000
 """Maximum average rate at which other peers can make this peer write snapshots. Until then, a snapshot is reused."""
 
@@ -56,6 +63,8 @@ CLEANUP_INTERVAL_S = 10.0
 
 FIRST_ROUND = 0.25
 """Fraction of the first round during which a peer's weights still count as the initial weights."""
+
+_Requests = asyncio.Queue[Message | None]
 
 _STOPPING = Refusal("stopping", "this peer is leaving the swarm; try another peer")
 _BUSY = Refusal("busy", "this peer is serving too many downloads; try another peer or retry later")
@@ -126,8 +135,10 @@ class StateServer:
         try:
             if request.exact and not self._is_done:
                 snapshot = await self._open_snapshot(request.snapshot_id)
-            async for block_bytes in self._send_state(stream, request, snapshot):
-                sent_bytes += block_bytes
+            requests = _Requests(MAX_REQUESTS)
+            async with background(_receive_requests(stream, requests)):
+                async for block_bytes in self._send_state(stream, request, snapshot, requests):
+                    sent_bytes += block_bytes
         except ProtocolError as error:
             await refuse(stream, Refusal(error.reason, error.detail))
         finally:
@@ -191,7 +202,11 @@ class StateServer:
     # ------------------------------------------------------------------ blocks
 
     async def _send_state(
-        self, stream: IncomingStream, request: StateRequest, snapshot: Snapshot | None
+        self,
+        stream: IncomingStream,
+        request: StateRequest,
+        snapshot: Snapshot | None,
+        requests: _Requests,
     ) -> AsyncIterator[int]:
         """Answer a reader's requests, and yield the size of each block that has been sent."""
         revision = self._replica.status.revision
@@ -211,7 +226,7 @@ class StateServer:
         if request.exact:
             header.snapshot_id = snapshot.snapshot_id if snapshot else self._live_id + revision
         await stream.send(Message(state_header=header), IDLE_TIMEOUT_S)
-        while (message := await stream.receive(SLOW_TIMEOUT_S)) is not None:
+        while (message := await _next_request(requests)) is not None:
             index = message.block_request.index
             if not message.HasField("block_request") or index >= len(layout.blocks):
                 raise ProtocolError("malformed", "expected a request for a block of the state")
@@ -281,3 +296,18 @@ class StateServer:
                 file.map(), round=live.round, generation=live.generation, init_hash=live.init_hash, work=live.work
             )
         self.snapshot = Snapshot(1 + runtime.rng().getrandbits(63), state, revision, runtime.monotonic())
+
+
+async def _receive_requests(stream: Stream, requests: _Requests) -> None:
+    """Keep receiving while blocks are sent, because their pacing depends on the reader's reports of the delay."""
+    while (message := await stream.receive(MAX_BLOCK_S)) is not None:
+        await requests.put(message)
+    await requests.put(None)
+
+
+async def _next_request(requests: _Requests) -> Message | None:
+    try:
+        async with asyncio.timeout(SLOW_TIMEOUT_S):
+            return await requests.get()
+    except TimeoutError:
+        raise Unreachable(f"the remote peer sent no request for {SLOW_TIMEOUT_S:g} s") from None

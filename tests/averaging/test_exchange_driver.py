@@ -12,9 +12,10 @@ import torch
 
 from peer.averaging.delta import SlicedModel
 from peer.averaging.exchange import LEAVING
-from peer.averaging.exchange_driver import FRAME_S, MAX_EXCHANGE_S, MIN_FRAME_BYTES, ExchangeDriver
+from peer.averaging.exchange_driver import MAX_EXCHANGE_S, ExchangeDriver
 from peer.averaging.protocol import ExchangeProtocol, ExchangeState
-from peer.net.base import Stream
+from peer.net.base import MAX_FRAME_BYTES, Stream
+from peer.net.ledbat import MIN_FRAME_BYTES
 from peer.net.memory_network import MemoryHub
 from peer.net.wire.peer_pb2 import Ack, Frame, Message
 from peer.replica.state import State
@@ -35,8 +36,6 @@ LARGE: Shapes = {f"w{number}": (512, 512) for number in range(4)}
 """4 MiB per leg."""
 
 DEADLINE_S = 100.0
-SLOWEST = 1.0
-"""Rate in bit/s at which frames have the minimum size."""
 
 
 # ------------------------------------------------------------------ connections
@@ -71,15 +70,18 @@ def useless(replace: Callable[[Frame], Message]) -> MessageFault:
 class Side:
     """One peer of a pair: its weights, its end of the stream, and its running exchange."""
 
-    def __init__(self, network: FaultyNetwork, stream: Stream, codec: str, shapes: Shapes, **settings: float) -> None:
+    def __init__(
+        self, network: FaultyNetwork, stream: Stream, codec: str, shapes: Shapes, timeout_s: float, frame_bytes: int
+    ) -> None:
         model = SlicedModel(shapes, codec)
         protocol = ExchangeProtocol(network.peer_id == "ann", model.layout(range(model.count)), b"", lambda norm: None)
         draw = torch.Generator().manual_seed(sum(network.peer_id.encode()))
         weights = {name: torch.randn(shape, generator=draw) for name, shape in shapes.items()}
         self.state = State(weights)
         assert isinstance(stream, FaultyStream)
+        stream.max_frame_bytes = frame_bytes
         self.network, self.stream, self.protocol = network, stream, protocol
-        self.driver = ExchangeDriver(protocol, stream, WeightsView(self.state, WeightsLock()), **settings)
+        self.driver = ExchangeDriver(protocol, stream, WeightsView(self.state, WeightsLock()), timeout_s)
         self.process = VirtualProcess(network.peer_id)
         self.running = self.process.start_task(self.driver.run())
 
@@ -101,7 +103,7 @@ async def pair(
     responder_fault: MessageFault = no_fault,
     idle_timeout_s: float = DEADLINE_S,
     responder_silence_s: float | None = None,
-    bits_per_s: float = SLOWEST,
+    frame_bytes: int = MIN_FRAME_BYTES,
 ) -> AsyncIterator[tuple[Side, Side]]:
     """An initiator and a responder that has accepted its offer. Each fault applies to its own side's messages."""
     hub = MemoryHub()
@@ -115,9 +117,9 @@ async def pair(
     await ann.start(serve)
     await ben.start(serve)
     dialed = await ann.dial("ben:1", DEADLINE_S)
-    initiator = Side(ann, dialed, codec, shapes, idle_timeout_s=idle_timeout_s, bits_per_s=bits_per_s)
+    initiator = Side(ann, dialed, codec, shapes, idle_timeout_s, frame_bytes)
     timeout_s = responder_silence_s or idle_timeout_s
-    responder = Side(ben, await accepted, codec, shapes, idle_timeout_s=timeout_s, bits_per_s=bits_per_s)
+    responder = Side(ben, await accepted, codec, shapes, timeout_s, frame_bytes)
     try:
         yield initiator, responder
     finally:
@@ -145,9 +147,9 @@ async def first_frame(side: Side) -> None:
 
 
 @pytest.mark.parametrize("codec", ["none", "modulo"])
-@pytest.mark.parametrize("bits_per_s", [SLOWEST, 1e9])
-async def test_both_sides_end_with_the_same_delta(codec: str, bits_per_s: float) -> None:
-    async with pair(codec, bits_per_s=bits_per_s) as (initiator, responder):
+@pytest.mark.parametrize("frame_bytes", [MIN_FRAME_BYTES, MAX_FRAME_BYTES])
+async def test_both_sides_end_with_the_same_delta(codec: str, frame_bytes: int) -> None:
+    async with pair(codec, frame_bytes=frame_bytes) as (initiator, responder):
         await end(initiator, responder)
         assert initiator.ending == responder.ending == (ExchangeState.APPLIED, "")
         assert initiator.protocol.delta is not None and responder.protocol.delta is not None
@@ -155,22 +157,21 @@ async def test_both_sides_end_with_the_same_delta(codec: str, bits_per_s: float)
 
 
 async def test_frames_start_small_and_grow_with_the_bytes_delivered() -> None:
-    async with pair(shapes=LARGE, responder_fault=slow(16e6), bits_per_s=16e6) as (initiator, responder):
+    async with pair(shapes=LARGE, responder_fault=slow(16e6), frame_bytes=40_000) as (initiator, responder):
         await end(initiator, responder)
         sizes = initiator.frame_bytes
         assert sizes[0] == MIN_FRAME_BYTES
-        assert 8 * MIN_FRAME_BYTES < max(sizes) <= FRAME_S * 16e6 / 8
+        assert max(sizes) == 40_000
 
 
-async def test_received_frames_are_acknowledged_and_measure_bandwidth() -> None:
+async def test_received_frames_are_acknowledged_and_measure_the_download() -> None:
     bits_per_s = 8 * MIN_FRAME_BYTES / 0.1
     async with pair(initiator_fault=slow(bits_per_s), responder_fault=slow(bits_per_s)) as (initiator, responder):
         await end(initiator, responder)
         for side in (initiator, responder):
-            size_bytes, seconds = side.protocol.upload
-            assert (
-                size_bytes == side.protocol.acked_bytes - MIN_FRAME_BYTES == side.protocol.sent_bytes - MIN_FRAME_BYTES
-            )
+            size_bytes, seconds = side.protocol.download
+            assert size_bytes == side.protocol.received_bytes - MIN_FRAME_BYTES
+            assert side.protocol.acked_bytes == side.protocol.sent_bytes
             assert 8 * size_bytes / seconds == pytest.approx(bits_per_s, rel=0.01)
 
 
@@ -187,13 +188,15 @@ async def test_slow_transfer_does_not_time_out() -> None:
 
 async def test_first_exchange_survives_much_lower_bandwidth_than_assumed() -> None:
     link = slow(8 * 2**14 / 0.2)
-    async with pair(initiator_fault=link, responder_fault=link, bits_per_s=10e6, idle_timeout_s=1.0) as sides:
+    async with pair(
+        initiator_fault=link, responder_fault=link, frame_bytes=MAX_FRAME_BYTES, idle_timeout_s=1.0
+    ) as sides:
         await end(*sides)
         assert {side.ending for side in sides} == {(ExchangeState.APPLIED, "")}
 
 
 async def test_responder_with_a_slow_upload_keeps_receiving() -> None:
-    async with pair(shapes=LARGE, initiator_fault=slow(16e6), bits_per_s=10e6, idle_timeout_s=1.0) as sides:
+    async with pair(shapes=LARGE, initiator_fault=slow(16e6), frame_bytes=MAX_FRAME_BYTES, idle_timeout_s=1.0) as sides:
         await end(*sides)
         assert {side.ending for side in sides} == {(ExchangeState.APPLIED, "")}
 

@@ -8,14 +8,23 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from peer.averaging.pacing import BURST_S, ArrivalTimer, BandwidthBudget, BandwidthEstimator, Pacer, SweepTimer
+from peer.averaging.pacing import (
+    BURST_S,
+    CHEAP_BITS_PER_S,
+    ArrivalTimer,
+    BandwidthBudget,
+    BandwidthEstimator,
+    Pacer,
+    SweepTimer,
+)
+from peer.net.ledbat import Bandwidth
 
 rates = st.floats(4, 10).map(lambda exponent: 10**exponent)
 
 
 def pacer_with(allowance: float, slice_bytes: float) -> Pacer:
     pacer = Pacer(BandwidthBudget(share=0.5), slice_bytes, 0.0)
-    pacer.bandwidth.bits_per_s = 2 * allowance
+    pacer.bandwidth = Bandwidth(2 * allowance, 2 * allowance)
     return pacer
 
 
@@ -37,7 +46,7 @@ def test_the_long_run_rate_equals_the_allowance(
     for tick in range(1, 5001):
         pacer.advance(tick * tick_s, interval_s)
         if count := pacer.slices_to_offer():
-            pacer.record_offer(is_accepted=True)
+            pacer.record_offer(count)
         elif tick % offered_every == 0:
             count = pacer.slices_to_accept(is_early=False)
         pacer.spend(count * slice_bytes)
@@ -56,7 +65,7 @@ def test_a_declined_offer_is_repeated_sooner_than_an_accepted_one_but_not_immedi
     for is_accepted in (False, True):
         pacer = pacer_with(8e6, 1e4)
         pacer.advance(0.0, 100.0)
-        pacer.record_offer(is_accepted)
+        pacer.record_offer(int(is_accepted))
         now_s = 0
         while not pacer.slices_to_offer():
             now_s += 1
@@ -85,10 +94,11 @@ def test_a_light_partner_gets_only_spare_tokens() -> None:
 @pytest.mark.parametrize(
     ("budget", "bandwidth", "allowance"),
     [
+        (BandwidthBudget(), 20e6, 16e6),
         (BandwidthBudget(0.5), 20e6, 10e6),
         (BandwidthBudget(0.5, max_upload=100e6), 20e6, 10e6),
         (BandwidthBudget(0.5, max_upload=2e6), 20e6, 2e6),
-        (BandwidthBudget(0.5, max_upload=2e6), 1.9e6, 2e6),  # the limiter determines the measurement
+        (BandwidthBudget(0.5, max_upload=2e6), 2e6, 2e6),  # the limit determines the measurement
         (BandwidthBudget(0.5, max_download=2e6), 20e6, 2e6),
         (BandwidthBudget(0.5, max_download=20e6), 20e6, 10e6),  # a download limit does not slow down uploads
     ],
@@ -97,6 +107,34 @@ def test_the_allowance_is_a_share_of_the_bandwidth_within_the_limits(
     budget: BandwidthBudget, bandwidth: float, allowance: float
 ) -> None:
     assert budget.allowance(bandwidth) == allowance
+
+
+def test_a_household_lowers_the_allowance_but_not_the_limit_of_share() -> None:
+    assert BandwidthBudget(0.5).allowance(15e6, capacity=20e6) == 10e6
+    assert BandwidthBudget(0.5).allowance(2e6, capacity=20e6) == 1.6e6
+    assert BandwidthBudget(max_upload=10e6).allowance(2e6, capacity=10e6) == 1.6e6
+
+
+@pytest.mark.parametrize(
+    ("allowance", "useful_sweep_s", "offered_bits_per_s"),
+    [(500e6, 32.0, 5e6), (500e6, 3200.0, CHEAP_BITS_PER_S / 2), (4e6, 32.0, 4e6)],
+)
+def test_a_peer_offers_only_half_of_the_traffic_that_is_useful(
+    allowance: float, useful_sweep_s: float, offered_bits_per_s: float
+) -> None:
+    """A sweep has 320 Mbit, as for gpt-125m. The other half is left to the partners' offers."""
+    pacer = Pacer(BandwidthBudget(0.5), 2.5e6, 0.0, slices=16)
+    pacer.bandwidth = Bandwidth(2 * allowance)
+    pacer.useful_sweep_s = useful_sweep_s
+    slices = 0
+    for tick in range(10_000):
+        pacer.advance(tick / 10, 3.75)
+        if count := min(pacer.slices_to_offer(), pacer.max_offer(16)):
+            pacer.record_offer(count)
+            pacer.spend(count * 2.5e6)
+            slices += count
+    assert slices * 20e6 / 1000 == pytest.approx(offered_bits_per_s, rel=0.05)
+    assert allowance < 5e6 or pacer.slices_to_accept(is_early=True) >= 16  # Thin partners are still served.
 
 
 @given(rates, rates, rates, st.floats(1, 4))

@@ -15,8 +15,9 @@ from torch import Tensor
 
 from peer.averaging.codec import CODECS
 from peer.averaging.delta import Batch
-from peer.averaging.protocol import FINAL, MAX_FRAME_BYTES, TABLE, Event, ExchangeProtocol, ExchangeState
+from peer.averaging.protocol import FINAL, TABLE, Event, ExchangeProtocol, ExchangeState
 from peer.errors import ProtocolError, Refusal
+from peer.net.base import MAX_FRAME_BYTES
 from peer.net.wire.peer_pb2 import Abort, Ack, Commit, Done, Frame, Message, Offer
 from peer.replica.state import Tensors
 from tests.support.tensors import Pair, Tamper, dense, normal, squared_distance
@@ -188,15 +189,7 @@ def test_a_commit_before_the_last_leg_is_refused() -> None:
         make_pair().responder.receive(Message(commit=Commit()))
 
 
-@pytest.mark.parametrize(
-    "ack",
-    [
-        Ack(received_bytes=99),
-        Ack(received_bytes=101),
-        Ack(received_bytes=100, timed_bytes=101),
-        *(Ack(received_bytes=100, seconds=seconds) for seconds in (-1.0, math.nan, math.inf)),
-    ],
-)
+@pytest.mark.parametrize("ack", [Ack(received_bytes=99), Ack(received_bytes=101)])
 def test_an_impossible_acknowledgment_is_refused(ack: Ack) -> None:
     exchange = exchange_in(ExchangeState.RESPONDING)
     exchange.sent_bytes = 100

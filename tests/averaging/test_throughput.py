@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from dataclasses import replace
 from pathlib import Path
 from statistics import median
-from typing import Any
 
 import pytest
 
-from peer.averaging.pacing import BandwidthBudget
+from peer.averaging.pacing import UPLOAD_SHARE, BandwidthBudget
 from peer.net.memory_network import MemoryHub
 from tests.averaging.exchange_peer import RUN, SLICED, ExchangePeer, training
 from tests.averaging.faulty_stream import FaultyNetwork
@@ -23,45 +23,23 @@ LARGE: dict[str, tuple[int, ...]] = {"w": (2048, 2400)}
 """Without compression, a sweep uploads 20 MB, which is half as much as for gpt-125m but takes far less CPU time."""
 
 WARM_UP_S = 60.0
-MEASURED_S = 240.0
+MEASURED_S = 120.0
 
 HOME = Uplink(5e6)
+BUSY = Uplink(5e6, lag_s=0.05)
 DELAYED = Uplink(5e6, delay_s=1.5)
-QUEUED = Uplink(5e6, delay_s=2.0)
-"""Another upload keeps the queue full. See tests/wan/test_throughput.py for a real competing TCP connection."""
 
 
-class RelayedNetwork(ShapedNetwork):
-    async def dial(self, address: str, timeout_s: float) -> Any:
-        stream: Any = await super().dial(address, timeout_s)
-        stream.is_relayed = True
-        return stream
-
-
-class BusyNetwork(ShapedNetwork):
-    """The network of a machine that needs at least 50 ms to send any message."""
-
-    async def dial(self, address: str, timeout_s: float) -> Any:
-        stream: Any = await super().dial(address, timeout_s)
-        send = stream.send
-
-        async def send_late(*arguments: Any) -> None:
-            await asyncio.gather(send(*arguments), asyncio.sleep(0.05))
-
-        stream.send = send_late
-        return stream
-
-
-async def measure(folder: Path, *uplinks: Uplink, kind: type[ShapedNetwork] = ShapedNetwork) -> tuple[float, float]:
+async def measure(folder: Path, *uplinks: Uplink) -> tuple[float, float]:
     """Return the upload rate and the median bandwidth estimate of the first peer, in bit/s."""
     hub = MemoryHub()
-    networks = [kind(hub, f"peer{number}", uplink) for number, uplink in enumerate(uplinks)]
+    networks = [ShapedNetwork(hub, f"peer{number}", uplink) for number, uplink in enumerate(uplinks)]
     peers = [
-        ExchangePeer(each, folder, UNCOMPRESSED, shapes=LARGE, budget=BandwidthBudget(0.5, each.uplink.max_upload))
+        ExchangePeer(each, folder, UNCOMPRESSED, shapes=LARGE, budget=BandwidthBudget(1.0, each.uplink.max_upload))
         for each in networks
     ]
     async with training(*peers, offering=peers):
-        await asyncio.sleep(WARM_UP_S)
+        await asyncio.sleep(WARM_UP_S + 60 * max(each.delay_s for each in uplinks))
         before_bytes = networks[0].uplink_bytes
         await asyncio.sleep(MEASURED_S)
         bits_per_s = 8 * (networks[0].uplink_bytes - before_bytes) / MEASURED_S
@@ -70,20 +48,25 @@ async def measure(folder: Path, *uplinks: Uplink, kind: type[ShapedNetwork] = Sh
     return bits_per_s, estimate
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "uplinks",
+    ("uplinks", "min_share"),
     [
-        pytest.param([DELAYED, HOME], id="delay, one partner"),
-        pytest.param([HOME, HOME], id="no delay, one partner", marks=pytest.mark.slow),
-        pytest.param([QUEUED, HOME], id="queue, one partner", marks=pytest.mark.slow),
-        pytest.param([DELAYED, HOME, HOME, HOME], id="delay, three partners", marks=pytest.mark.slow),
-        pytest.param([QUEUED, HOME, HOME, HOME], id="queue, three partners", marks=pytest.mark.slow),
-        pytest.param([Uplink(5e6, delay_s=0.75)] * 4, id="delay between all peers", marks=pytest.mark.slow),
+        pytest.param([HOME, HOME], 0.7, id="no delay, one partner"),
+        pytest.param([BUSY, HOME], 0.7, id="busy CPU"),
+        pytest.param([HOME, BUSY], 0.7, id="busy partner"),
+        # With round trips of 1.5 s, the rate grows slowly, and every leg spends most of its time in slow start.
+        pytest.param([DELAYED, HOME], 0.375, id="delay, one partner"),
+        pytest.param([DELAYED, HOME, HOME, HOME], 0.375, id="delay, three partners"),
+        pytest.param([Uplink(5e6, delay_s=0.75)] * 4, 0.375, id="delay between all peers"),
     ],
 )
-async def test_a_peer_uploads_its_allowance_and_knows_its_bandwidth(tmp_path: Path, uplinks: list[Uplink]) -> None:
+async def test_a_peer_uses_its_uplink_and_knows_its_bandwidth(
+    tmp_path: Path, uplinks: list[Uplink], min_share: float
+) -> None:
     bits_per_s, estimate = await measure(tmp_path, *uplinks)
-    assert 0.75 * 2.5e6 < bits_per_s < 1.1 * 2.5e6  # Behind a queue, the choice of partners alone can give 78%.
+    print(bits_per_s, estimate)
+    assert min_share * 5e6 < bits_per_s < 1.1 * UPLOAD_SHARE * 5e6
     assert estimate == pytest.approx(5e6, rel=0.2)
 
 
@@ -109,7 +92,7 @@ async def test_thin_peers_spend_their_upload_on_fast_ones_and_most_offers_are_ac
 @pytest.mark.slow
 async def test_the_first_exchanges_do_not_congest_a_slow_connection(tmp_path: Path) -> None:
     bits_per_s, estimate = await measure(tmp_path, Uplink(2e6), Uplink(2e6))
-    assert bits_per_s > 0.8 * 1e6
+    assert bits_per_s > 0.8 * UPLOAD_SHARE * 2e6
     assert estimate == pytest.approx(2e6, rel=0.2)
 
 
@@ -120,17 +103,24 @@ async def test_a_peer_on_a_fast_connection_uploads_as_much_as_its_limit_allows(t
 
 
 @pytest.mark.slow
-async def test_a_peer_uploads_its_allowance_through_a_relay(tmp_path: Path) -> None:
-    bits_per_s, _ = await measure(tmp_path, Uplink(10e6), Uplink(10e6), kind=RelayedNetwork)
-    assert 0.75 * 5e6 < bits_per_s < 1.1 * 5e6
-
-
-@pytest.mark.slow
-async def test_a_busy_machine_is_not_mistaken_for_a_thin_uplink(tmp_path: Path) -> None:
+async def test_a_long_upload_of_the_household_slows_exchanges_down_but_does_not_harm_them(tmp_path: Path) -> None:
     hub = MemoryHub()
-    ann, ben = (
-        ExchangePeer(BusyNetwork(hub, name, HOME), tmp_path, UNCOMPRESSED, shapes=LARGE) for name in ("ann", "ben")
-    )
-    async with training(ann, ben, offering=[ann]):
-        await asyncio.sleep(2 * WARM_UP_S)
-    assert ann.averager.pacer.bandwidth.bits_per_s == pytest.approx(5e6, rel=0.3)
+    networks = [ShapedNetwork(hub, name, HOME) for name in ("ann", "ben", "cat")]
+    peers = [ExchangePeer(each, tmp_path, UNCOMPRESSED, shapes=LARGE) for each in networks]
+    ann = networks[0]
+
+    async def share_of_next(seconds: float) -> float:
+        before_bytes = ann.uplink_bytes
+        await asyncio.sleep(seconds)
+        return 8 * (ann.uplink_bytes - before_bytes) / seconds / HOME.bits_per_s
+
+    async with training(*peers, offering=peers):
+        await asyncio.sleep(WARM_UP_S)
+        ann.uplink = replace(HOME, queue_s=0.3)
+        await asyncio.sleep(7)
+        assert 0.05 < await share_of_next(400) < 0.15
+        assert peers[0].replica.sweep_s < math.inf
+        ann.uplink = HOME
+        await asyncio.sleep(20)
+        assert await share_of_next(60) > 0.7
+        assert not [event for peer in peers for event in peer.events("skip") if event["outcome"] == "failed"]

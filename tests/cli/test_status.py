@@ -260,7 +260,7 @@ def test_the_command_shows_a_running_peer_and_its_share_of_the_work(home: Home) 
         "exchanges": "10 done, 7 declined, 3 failed (partner busy: 2, timed out: 1)",
         "traffic": "sent 9.0 MB, received 8.0 MB, relayed 0 B, this month 0 B",
         "upload": "sent 4 Mbit/s in the last 8 s; the whole model is averaged once every 30 s",
-        "upload limit": "10 Mbit/s, set by --share; not reached",
+        "upload limit": "10 Mbit/s, set by the idle bandwidth or --share; not reached",
         "divergence": "0.79 %",
         "alarm": ALARM.detail,
         "last failure": "timed out (peer ab), 2026-01-31 12:00:00: no message for 10 s; check the connection",

@@ -114,7 +114,7 @@ MESSAGES = tuple(
     for message in (
         wire.Message(offer=OFFER),
         wire.Message(answer=ANSWER),
-        wire.Message(ack=wire.Ack(received_bytes=300, timed_bytes=200, seconds=0.5)),
+        wire.Message(ack=wire.Ack(received_bytes=300)),
         wire.Message(commit=wire.Commit()),
         wire.Message(abort=wire.Abort(reason="busy", detail="ask another peer")),
         wire.Message(fragment=wire.Fragment(payload=b"x" * 50)),

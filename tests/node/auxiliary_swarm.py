@@ -100,7 +100,7 @@ class AuxiliarySwarm(MemorySwarm):
         network = MemoryNetwork(self.hub, name)
         connection = Connection(up_bits_per_s, latency_s=self._latency_s)
         asyncio.get_running_loop().call_later(DOWNLOAD_S, setattr, network, "connection", connection)
-        config = replace(peer.SwarmConfig(share=1.0), **settings)
+        config = replace(peer.SwarmConfig(), **settings)
         _TimedScript(self, name, network=network, config=config).body = script
 
     def _train(self, name: str, swarm: peer.Swarm, frozen: bool) -> None:

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from benchmarks.poison import present_weights
-from peer.averaging.pacing import MIN_EXCHANGE_BYTES
+from peer.averaging.pacing import MIN_EXCHANGE_BYTES, UPLOAD_SHARE
 from peer.errors import ConfigError
 from peer.events import EventRecord
 from peer.lm.export.agreement import relative_distance
@@ -98,7 +98,7 @@ def test_no_delta_of_an_honest_peer_is_refused_over_fast_and_slow_connections(ma
     swarm.simulate_round(5)
     counts = [peer.averager.counts for peer in swarm.peers]
     assert all(each.exchanges >= 2 and not each.failed for each in counts), counts
-    assert counts[0].bytes_sent < MIN_EXCHANGE_BYTES + 0.5 * 8000 / 8 * swarm.world.now_s  # half of the bandwidth
+    assert counts[0].bytes_sent < MIN_EXCHANGE_BYTES + UPLOAD_SHARE * 8000 / 8 * swarm.world.now_s
 
 
 # ---------------------------------------------------------------- churn

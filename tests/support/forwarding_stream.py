@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from peer.net.base import Stream
+from peer.net.base import MAX_FRAME_BYTES, Stream
 from peer.net.wire.peer_pb2 import Message
 
 
@@ -10,6 +10,7 @@ class ForwardingStream:
     """One side of a stream."""
 
     is_relayed = False
+    max_frame_bytes = MAX_FRAME_BYTES
 
     def __init__(self, stream: Stream) -> None:
         self.peer_id: str = getattr(stream, "peer_id", "")
@@ -22,6 +23,10 @@ class ForwardingStream:
     @property
     def received_bytes(self) -> int:
         return self._stream.received_bytes
+
+    @property
+    def frame_bytes(self) -> int:
+        return min(self.max_frame_bytes, self._stream.frame_bytes)
 
     async def send(self, message: Message, timeout_s: float) -> None:
         await self._stream.send(message, timeout_s)

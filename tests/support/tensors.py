@@ -8,8 +8,9 @@ import torch
 from torch import Tensor
 
 from peer.averaging.delta import Delta, SlicedModel
-from peer.averaging.protocol import MAX_FRAME_BYTES, ExchangeProtocol, ExchangeState
+from peer.averaging.protocol import ExchangeProtocol, ExchangeState
 from peer.errors import Refusal
+from peer.net.base import MAX_FRAME_BYTES
 from peer.net.wire.peer_pb2 import Message
 from peer.replica.state import Tensors, shapes_of
 

@@ -11,13 +11,15 @@ from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
-from peer.net.addresses import with_key
+from peer.net.addresses import parse_peer, with_key
 from peer.net.base import Serve, Stream
 from peer.net.grpc_transport import GrpcTransport
-from peer.net.identity import Identity
+from peer.net.identity import Identity, peer_id_of
+from peer.net.ledbat import Bandwidth
 from peer.net.memory_network import MemoryHub
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary
+from peer.net.uplink import Uplink
 from tests.averaging.exchange_peer import RUN, ExchangePeer, training
 from tests.averaging.faulty_stream import FaultyNetwork
 
@@ -39,7 +41,12 @@ class GrpcNetwork(FaultyNetwork):
     def __init__(self, host: int, addresses: list[str]) -> None:
         super().__init__(MemoryHub(), identity_of(host).peer_id)
         self._transport = GrpcTransport(identity_of(host))
+        self._uplink = Uplink()
         self._addresses = addresses
+
+    @property
+    def bandwidth(self) -> Bandwidth:
+        return self._uplink.controller.bandwidth
 
     async def members(self, run_id: str, everyone: bool = False, including: Collection[str] = ()) -> list[Member]:
         found = []
@@ -51,10 +58,13 @@ class GrpcNetwork(FaultyNetwork):
 
     async def start(self, serve: Serve) -> None:
         await super().start(serve)
-        await self._transport.start(serve, PORT, listen="0.0.0.0")
+        await self._transport.start(
+            lambda each: serve(self._uplink.pace(each, each.peer_id, False)), PORT, listen="0.0.0.0"
+        )
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
-        return await self._transport.dial(address, timeout_s)
+        stream = await self._transport.dial(address, timeout_s)
+        return self._uplink.pace(stream, peer_id_of(parse_peer(address)[0]), is_dialed=True)
 
 
 async def main(folder: Path, host: int, addresses: list[str]) -> None:

@@ -12,7 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks import upload
 from benchmarks.harness import BOOTSTRAP, EmulatedPeer, EmulatedSwarm
+from peer.averaging.pacing import UPLOAD_SHARE
 from peer.events import EventRecord
 from peer.lm.manifest import Manifest
 from tests.wan.lines import Line
@@ -112,4 +114,14 @@ def test_exchanges_adapt_to_a_slow_lossy_connection(tmp_path: Path) -> None:
         planned = [event for event in since(slow, "exchange", rounds[0]["time"]) if event not in firsts]
         sent_bytes = sum(event["bytes_sent"] for event in planned if event["time"] <= rounds[-1]["time"])
         seconds = sum(event["seconds"] for event in rounds[1:])
-        assert 8 * sent_bytes / seconds < 0.75 * 0.25e6  # a share of one half, over many rounds
+        assert 8 * sent_bytes / seconds < 1.2 * UPLOAD_SHARE * 0.25e6
+
+
+@pytest.mark.serial  # A machine that is short of CPU time sends in bursts.
+def test_a_peer_uses_an_idle_uplink_and_makes_way_for_its_household(tmp_path: Path) -> None:
+    row = upload.measure_scenario(upload.SCENARIOS["5 Mbit/s"], tmp_path / "swarm")
+    # The margins allow for the noise of a single run. A fixed half, sent in bursts, fails each of the first three.
+    assert row["used_share"] > 0.65, row
+    assert row["ping_rise_ms"] < 100, row
+    assert row["household_share"] > 0.75, row
+    assert row["recovery_s"] is not None and not row["failed"], row

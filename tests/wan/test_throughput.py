@@ -1,4 +1,4 @@
-"""Exchanges over gRPC and real TCP: delay is not mistaken for low bandwidth."""
+"""Exchanges over gRPC and real TCP: latency is not mistaken for low bandwidth, and a full queue stops nothing."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from statistics import median
 
 import pytest
 
+from peer.net.ledbat import MIN_BITS_PER_S
 from peer.system import event_log
 from tests.wan import Line, Lines, Wan
 from tests.wan.exchanging_peer import identity_of
@@ -20,7 +21,6 @@ from tests.wan.wan import ROOT
 pytestmark = [pytest.mark.realtime, pytest.mark.xdist_group("uploads")]
 
 BITS_PER_S = 5e6
-SHARE = 0.5
 PARTNER = Line(up_mbit=20, latency_ms=10, queue_ms=500)
 CAUSES = ("latency", "another upload")
 WARM_UP_S = 70.0
@@ -65,19 +65,18 @@ def uploads(emulation: None, tmp_path_factory: pytest.TempPathFactory) -> dict[s
 
 
 @pytest.mark.parametrize("cause", CAUSES)
-def test_a_delayed_peer_uploads_its_allowance_and_knows_its_bandwidth(
-    uploads: dict[str, tuple[Path, float]], cause: str
-) -> None:
+def test_a_delayed_peer_uploads_what_is_idle(uploads: dict[str, tuple[Path, float]], cause: str) -> None:
     folder, bits_per_s = uploads[cause]
     events = list(event_log.read(folder / f"{identity_of(0).peer_id}.jsonl"))
-    estimate = median(event["up_bits_per_s"] for event in events if event["event"] == "exchange")
+    estimate = median(event["up_bits_per_s"] or 0.0 for event in events if event["event"] == "exchange")
     print(f"uploaded {bits_per_s / 1e6:.2f} Mbit/s, estimated a bandwidth of {estimate / 1e6:.2f} Mbit/s")
     # A handshake can time out if the full queue drops its packets. If the other upload keeps the queue full, a segment
     # is occasionally dropped several times in a row, and TCP's backoff then stalls one exchange for half a minute.
     reasons = [event["reason"] for event in events if event.get("outcome") == "failed"]
     stalls = [reason for reason in reasons if reason != "unreachable"]
     assert not stalls or (cause == "another upload" and stalls == ["silent"])
-    # The other upload's packets are interleaved with this peer's, so the peer measures its fair share, which is half.
-    available = BITS_PER_S if cause == "latency" else BITS_PER_S / 2
-    assert 0.75 * available < estimate < 1.25 * BITS_PER_S
-    assert bits_per_s > 0.8 * SHARE * available
+    if cause == "latency":
+        assert 0.75 * BITS_PER_S < estimate < 1.25 * BITS_PER_S
+        assert bits_per_s > 0.4 * BITS_PER_S  # At this latency, legs spend most of their time in slow start.
+    else:
+        assert MIN_BITS_PER_S < bits_per_s < 0.25 * BITS_PER_S

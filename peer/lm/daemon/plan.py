@@ -54,8 +54,6 @@ def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo)
     trained = sum(each.numel() for each in trainer.model.parameters() if each.requires_grad)
     weights_bytes, corpus = 4 * trained, info.dataset_size
     disk_bytes = config.max_disk or run.disk_budget(weights_bytes) or default_budget(weights_bytes, 3 * weights_bytes)
-    hourly = size((config.max_upload or config.share * EXAMPLE_BITS_PER_S) * 3600 / 8)
-    link = "(--max-upload)" if config.max_upload else f"for every {rate(EXAMPLE_BITS_PER_S)} of upload bandwidth"
     is_streamed = any(each.dataset for each in source.parse(config.data or run.data.corpus))
     own = f"; this peer reads {', '.join(config.data)}" if config.data else ""
     batch = _describe_batch(run.data)
@@ -75,7 +73,7 @@ def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo)
         "pace": PACED if run.exchange.is_paced else "",
         "memory": f"needs about {size(info.memory_bytes)} of {size(memory.installed_bytes())} of RAM",
         "disk": f"up to {size(disk_bytes)} of checkpoints in '{config.home}'",
-        "traffic": f"exchanges use up to {hourly} per hour each way {link}"
+        "traffic": describe_traffic(config)
         + ("; the data downloads about 3 bytes per token" if is_streamed else "")
         + (f"; quota {size(config.quota)} per month" if config.quota else ""),
     }
@@ -97,6 +95,17 @@ def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo)
 
 def _describe_batch(data: DataConfig) -> str:
     return f"{counted(data.batch, 'sequence')} of {data.sequence_length:,} tokens"
+
+
+def describe_traffic(config: Config) -> str:
+    """Describe the most that exchanges transfer in a day. The bandwidth has not been measured yet."""
+    limit = min(config.max_upload or math.inf, config.max_download or math.inf)
+    bits_per_s = limit if limit < math.inf else config.bandwidth.allowance(EXAMPLE_BITS_PER_S)
+    cause = f"for every {rate(EXAMPLE_BITS_PER_S)} of idle upload bandwidth"
+    if limit < math.inf:
+        cause = "(--max-upload)" if limit == config.max_upload else "(--max-download)"
+    daily = size(bits_per_s * 86_400 / 8)
+    return f"exchanges use up to {daily} per day each way {cause}, and less if more would gain almost nothing"
 
 
 def report_model(run: Manifest) -> None:

@@ -25,7 +25,7 @@ HOME_DOWN_BITS_PER_S = 50e6
 SERVER_BITS_PER_S = 1e9
 
 SWEEP_ROUNDS = 2.5 * PRESET_PARAMETERS / (HOME_UP_BITS_PER_S / 2) / PRESET_ROUND_S
-"""The modulo codec uploads 2.5 bits per weight, and exchanges may use half of the uplink."""
+"""The modulo codec uploads 2.5 bits per weight, and the household leaves exchanges half of the uplink."""
 
 ROUND_S = 60.0
 ROUNDS_PER_HOUR = 10

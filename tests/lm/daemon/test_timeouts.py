@@ -8,7 +8,7 @@ from peer.averaging import averager, exchange_driver, outcomes, partners, protoc
 from peer.lm.daemon import daemon
 from peer.lm.daemon.config import Config
 from peer.membership import member_list
-from peer.net import base, grpc_transport, limits, network
+from peer.net import base, grpc_transport, ledbat, limits, network
 from peer.net.records.liveness import LIFE_S, LONGEST_INTERVAL_S, SHORTEST_INTERVAL_S
 from peer.run.definition import ExchangeConfig
 
@@ -19,7 +19,11 @@ def test_no_timeout_is_configurable() -> None:
 
 
 def test_frames_are_acknowledged_before_the_idle_timeout() -> None:
-    assert exchange_driver.FRAME_S < protocol.ACK_S < averager.IDLE_TIMEOUT_S
+    assert ledbat.FRAME_S < protocol.ACK_S < averager.IDLE_TIMEOUT_S
+
+
+def test_a_stream_at_the_lowest_rate_makes_progress_before_the_idle_timeout() -> None:
+    assert 8 * exchange_driver.MIN_PROGRESS_BYTES / ledbat.MIN_BITS_PER_S + protocol.ACK_S < averager.IDLE_TIMEOUT_S
 
 
 def test_the_outcome_is_queried_for_longer_than_the_partner_needs_to_notice_a_lost_stream() -> None:

@@ -1,0 +1,345 @@
+"""Finds the upload rate that leaves the router's queue almost empty, so that a household's other traffic goes first.
+
+As in LEDBAT (RFC 6817), partners report the one-way delay of this peer's messages. Its excess over the lowest delay
+seen is the *queueing delay*, and the sender speeds up or slows down to hold that at a small target. An ordinary TCP
+upload fills the queue far beyond the target, so the peer makes way for it.
+
+LEDBAT controls the window of one long connection. A peer instead has many short transfers to changing partners, none of
+which it trusts. It therefore has one rate for all of them, and its partners vote on the queueing delay:
+
+* The delay of a single partner may be that of its downlink or its relay, so it only shrinks that stream's `Window`.
+* No partner can raise the rate far above what other partners confirm.
+
+Rates are in bit/s of messages, and times are in seconds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import dataclass, field
+from statistics import median_low
+from typing import NamedTuple
+
+from cachetools import LRUCache
+
+START_BITS_PER_S = 1e6
+"""The rate before the first report."""
+
+MIN_BITS_PER_S = 32e3
+"""The rate that each stream gets however long the queue is, so that no transfer times out."""
+
+FLOOR = 0.1
+"""Fraction of its capacity that a peer keeps if the household uploads all day, so that it remains part of the swarm."""
+
+TARGET_S = 0.01
+"""The queueing delay at which the rate stays the same. On a slow connection, it is at least one smallest frame.
+
+It rises with the square root of how far the rate is below the capacity, as in Swift (Kumar et al., SIGCOMM 2020), so
+that jitter cannot keep a peer at the floor.
+"""
+
+FRAME_S, MIN_FRAME_BYTES = 0.012, 2048
+"""Duration and minimum size of a frame. Its packets leave in one burst, which adds to the queue."""
+
+START_WINDOW_BYTES, MIN_WINDOW_BYTES = 16 * 1024, 8 * 1024
+
+WINDOW_TARGETS = 3.0
+"""Multiple of the target at which the window of a stream stays the same. The rate reacts to a shared queue first."""
+
+RESPONSE_S, RESPONSE_ROUND_TRIPS, RESPONSE_FRAMES = 0.5, 3, 16
+"""The *response time* is the longest of these. It has to be several times the age of a report."""
+
+GROWTH, MAX_GROWTH, MAX_DECLINE = 0.04, math.log(2), 2.0
+"""Changes of the logarithm of the estimate in two response times: at first if the queue is empty, and at most."""
+
+NEAR_CAPACITY = 0.9
+"""At this fraction of the known capacity, the growth starts slowly again, as in CUBIC (RFC 9438)."""
+
+DELIVERY_SAMPLES = 6
+"""Number of response times over which the highest rate of delivery is kept, as in BBR."""
+
+FILTER_S, FILTER_REPORTS = 0.15, 3
+"""A partner's vote is the lowest delay within this time or in these last reports, because noise only adds delay."""
+
+VOTERS = 3
+"""Number of partners that vote. They are those that have reported last, within a response time."""
+
+MIN_LONE_SHARE = 0.7
+"""The vote of a single partner does not lower the estimate below this fraction of the capacity."""
+
+PARTNERS, KNOWN_S = 8, 300.0
+"""Number of recent partners whose confirmed rates count, and the time for which they do."""
+
+MAX_LEAD = 1.5
+"""Factor by which the rate may exceed the highest one that two partners confirm."""
+
+BASE_MINUTES = 10
+"""Number of minutes with traffic after which a route's lowest round-trip time is forgotten, as in RFC 6817."""
+
+SMOOTHING_S, CAPACITY_S = 3.0, 60.0
+"""Time constants of the available bandwidth, and of a decline in the capacity."""
+
+HEADER_RATIO = 1.08
+"""Bytes on the connection per byte of a message, including the acknowledgments for an equally large download."""
+
+
+class Bandwidth(NamedTuple):
+    """The upload bandwidth of a connection in bit/s, including headers.
+
+    Attributes:
+        available: What other traffic has left in the last few seconds.
+        capacity: What is available while there is no other traffic, or None until it has been measured.
+    """
+
+    available: float = START_BITS_PER_S
+    capacity: float | None = None
+
+
+class Route:
+    """The base delay of one route to a partner.
+
+    A one-way delay includes the offset between two clocks, which drifts, and jumps when a machine restarts or wakes up.
+    But a queue in one direction cannot be longer than the rise of the round-trip time, which needs only one clock. Any
+    excess is therefore added to the base delay.
+    """
+
+    def __init__(self) -> None:
+        self._base_s = math.inf
+        self._rtts_s: deque[float] = deque(maxlen=BASE_MINUTES)  # the lowest of each minute
+        self._minute_end_s = -math.inf
+
+    @property
+    def rtt_s(self) -> float:
+        """The round-trip time with empty queues."""
+        return min(self._rtts_s, default=0.0)
+
+    def measure_queue(self, one_way_s: float, rtt_s: float, now_s: float) -> float:
+        """Record the delays of a message, and return how long it has waited in queues on its way to the partner."""
+        if now_s >= self._minute_end_s:
+            self._minute_end_s = now_s + 60
+            self._rtts_s.append(rtt_s)
+        self._rtts_s[-1] = min(self._rtts_s[-1], rtt_s)
+        queue_s = max(0.0, min(one_way_s - self._base_s, rtt_s - self.rtt_s))
+        self._base_s = one_way_s - queue_s
+        return queue_s
+
+
+class Window:
+    """Limits the bytes that one stream has in transit, so that they wait neither in its socket nor at its partner.
+
+    TCP starts slowly, and later sends whatever has accumulated in the socket as fast as it can, which would undo the
+    pacing. The window therefore doubles in each round trip like TCP's own, and shrinks once frames are delayed.
+
+    Attributes:
+        size_bytes: The limit.
+    """
+
+    def __init__(self) -> None:
+        self.size_bytes = float(START_WINDOW_BYTES)
+        self._sent_bytes = 0
+        self._acked_bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the next frame has to wait for an acknowledgment."""
+        return self._sent_bytes - self._acked_bytes >= self.size_bytes
+
+    @property
+    def frame_bytes(self) -> int:
+        """The size of a frame of which two fit into the window."""
+        return int(self.size_bytes / 2)
+
+    def record_frame(self, size_bytes: int) -> None:
+        """Record that a frame has been sent."""
+        self._sent_bytes += size_bytes
+
+    def acknowledge(self, total_bytes: int, queue_s: float, target_s: float) -> int:
+        """Record how much the partner has received, and with which delay. Return the newly acknowledged bytes."""
+        new_bytes = max(0, min(total_bytes, self._sent_bytes) - self._acked_bytes)
+        off_target = max(-0.5, 1 - queue_s / (WINDOW_TARGETS * target_s))
+        if off_target < 0 or 2 * (self._sent_bytes - self._acked_bytes) >= self.size_bytes:
+            self.size_bytes = max(MIN_WINDOW_BYTES, self.size_bytes + off_target * new_bytes)
+        self._acked_bytes += new_bytes
+        return new_bytes
+
+
+@dataclass
+class _Voter:
+    """What a partner has reported.
+
+    Attributes:
+        reports: The times and queueing delays of its recent reports.
+        confirmed: The rate that its last report has supported.
+    """
+
+    reports: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=16))
+    confirmed: float = 0.0
+
+    @property
+    def heard_s(self) -> float:
+        return self.reports[-1][0]
+
+    @property
+    def queue_s(self) -> float:
+        """The partner's vote."""
+        since_s = min(self.heard_s - FILTER_S, self.reports[max(0, len(self.reports) - FILTER_REPORTS)][0])
+        since_s = max(since_s, self.heard_s - RESPONSE_S)
+        return min(queue_s for time_s, queue_s in self.reports if time_s >= since_s)
+
+
+class _DeliveryRate:
+    """The highest rate at which partners have acknowledged frames in the last `DELIVERY_SAMPLES` periods."""
+
+    def __init__(self) -> None:
+        self._rates: deque[float] = deque(maxlen=DELIVERY_SAMPLES)
+        self._start_s = -math.inf
+        self._size_bytes = 0
+
+    @property
+    def bits_per_s(self) -> float:
+        return max(self._rates, default=math.inf)
+
+    def add(self, size_bytes: int, now_s: float, period_s: float) -> None:
+        self._size_bytes += size_bytes
+        if (elapsed_s := now_s - self._start_s) >= period_s:
+            if self._size_bytes and elapsed_s < 2 * period_s:  # A longer period contains a pause.
+                self._rates.append(8 * self._size_bytes / elapsed_s)
+            self._start_s = now_s
+            self._size_bytes = 0
+
+
+class RateController:
+    """Schedules the frames of all streams of one peer, at a rate that follows the queueing delay.
+
+    Above the target, it is a proportional-integral controller with the response time T:
+
+        e = (target − delay) / T        rate = estimate · exp(e)        d ln(estimate) / dt = e / 2T
+
+    Pauses between transfers hide an estimate that is too high, so a queue also cuts it to what has recently been
+    delivered. Below the target, the estimate grows while frames wait for their turn, and ever faster while the queue
+    stays empty.
+
+    Args:
+        max_bits_per_s: The user's upload limit.
+
+    Attributes:
+        rate: The rate at which frames leave.
+    """
+
+    def __init__(self, max_bits_per_s: float = math.inf) -> None:
+        self._max_bits_per_s = max_bits_per_s
+        self.rate = min(START_BITS_PER_S, max_bits_per_s)
+        self._estimate = self.rate
+        self._available = self.rate
+        self._capacity = 0.0
+        self._delivery = _DeliveryRate()
+        self._voters = LRUCache[str, _Voter](PARTNERS)
+        self._next_s = -math.inf
+        self._reported_s = -math.inf
+        self._limited_s = 0.0  # time for which the rate has held frames back since the last report
+        self._calm_s = 60.0  # the same since the queue was last near the target
+
+    @property
+    def bandwidth(self) -> Bandwidth:
+        """The bandwidth of the connection, as far as the user's limit lets it be measured."""
+        capacity = HEADER_RATIO * max(self._capacity, self._available) if self._capacity else None
+        return Bandwidth(HEADER_RATIO * self._available, capacity)
+
+    @property
+    def target_s(self) -> float:
+        """The queueing delay at which the rate stays the same."""
+        scale = math.sqrt(max(1.0, self._capacity / self._estimate))
+        return max(scale * TARGET_S, self.transmission_s(MIN_FRAME_BYTES))
+
+    def frame_bytes(self, lag_s: float = 0.0) -> int:
+        """Return the size of a frame, if the slower of the two machines needs `lag_s` to handle a message."""
+        return max(MIN_FRAME_BYTES, int(self.rate * max(FRAME_S, 2 * lag_s) / 8))
+
+    def transmission_s(self, size_bytes: int) -> float:
+        """Return the time for which a message occupies the connection."""
+        return 8 * size_bytes / max(self._capacity, self._estimate)
+
+    # ------------------------------------------------------------------ sending
+
+    def schedule(self, size_bytes: int, now_s: float, deadline_s: float = math.inf, lag_s: float = 0.0) -> float:
+        """Give a frame the next turn, and return how long it has to wait. A delay of up to `lag_s` is made up for."""
+        start_s = max(now_s - lag_s, min(self._next_s, deadline_s))
+        self._next_s = start_s + 8 * size_bytes / self.rate
+        if start_s > now_s:
+            self._limited_s += self._next_s - start_s
+        return max(0.0, start_s - now_s)
+
+    def max_window_wait_s(self, size_bytes: int, streams: int) -> float:
+        """Return how long a frame waits for a full window, so that `streams` such streams together keep the floor."""
+        return min(max_wait_s(size_bytes), 8 * size_bytes * streams / self._floor)
+
+    def record_blocking(self, seconds: float) -> None:
+        """Record that TCP has held a frame back. At the floor, this shows that the connection has become slower."""
+        if self.rate <= FLOOR * self._capacity:
+            self._capacity *= math.exp(-seconds / CAPACITY_S)
+
+    # ------------------------------------------------------------------ reports
+
+    def report(self, partner: str, acked_bytes: int, queue_s: float, rtt_s: float, now_s: float) -> None:
+        """Adapt the rate to the queueing delay of a message to a partner, whose route has the given base RTT."""
+        frame_s = self.transmission_s(MIN_FRAME_BYTES)
+        target_s = self.target_s
+        response_s = max(RESPONSE_S, RESPONSE_ROUND_TRIPS * rtt_s, RESPONSE_FRAMES * frame_s)
+        elapsed_s = min(now_s - self._reported_s, response_s)
+        self._reported_s = now_s
+        self._delivery.add(acked_bytes, now_s, response_s)
+
+        voter = self._voters.setdefault(partner, _Voter())
+        voter.reports.append((now_s, queue_s))
+        voter.confirmed = self._estimate * target_s / max(target_s, voter.queue_s)
+        known = [each for each in dict(self._voters).values() if now_s - each.heard_s < KNOWN_S]
+        known.sort(key=lambda each: -each.heard_s)
+        votes = [each.queue_s for each in known[:VOTERS] if now_s - each.heard_s < response_s]
+        queue_s = median_low(votes)
+        is_clear = queue_s < WINDOW_TARGETS * target_s
+        if len(votes) == 1 < len(known) and self._estimate < MIN_LONE_SHARE * self._capacity:
+            queue_s = min(queue_s, target_s)
+
+        error = (target_s - queue_s) / response_s
+        limited_s = min(self._limited_s, response_s)
+        self._limited_s = 0.0
+        self._calm_s = self._calm_s + limited_s if queue_s < target_s / 2 else 0.0
+        if error > 0:
+            growth = min(MAX_GROWTH, GROWTH * (1 - queue_s / target_s) * (1 + (self._calm_s / (2 * response_s)) ** 2))
+            self._raise_estimate(growth * limited_s / (2 * response_s), sorted(each.confirmed for each in known))
+        elif error < 0:
+            decline = math.exp(max(error, -MAX_DECLINE) * elapsed_s / (2 * response_s))
+            self._estimate = min(decline * self._estimate, self._delivery.bits_per_s)
+        self._estimate = max(self._floor, self._estimate)
+        self.rate = max(self._floor, self._estimate * math.exp(min(0.0, error)))
+        self._update_bandwidth(elapsed_s, is_clear)
+
+    @property
+    def _floor(self) -> float:
+        return min(self._max_bits_per_s, max(MIN_BITS_PER_S, FLOOR * self._capacity))
+
+    def _raise_estimate(self, exponent: float, confirmed: list[float]) -> None:
+        """Raise the estimate as far as the user's limit and the sorted confirmed rates allow."""
+        ceiling = min(self._max_bits_per_s, MAX_LEAD * confirmed[-2 if len(confirmed) > 2 else -1])
+        estimate = min(max(ceiling, self._estimate), self._estimate * math.exp(exponent))
+        if self._estimate < NEAR_CAPACITY * self._capacity <= estimate:
+            self._calm_s = 0.0
+        self._estimate = estimate
+
+    def _update_bandwidth(self, elapsed_s: float, is_clear: bool) -> None:
+        """Smooth the rate. It says something about the capacity only while the queue is short."""
+        self._available = _approach(self._available, self.rate, elapsed_s / SMOOTHING_S)
+        if is_clear and self.rate > self._capacity:
+            self._capacity = _approach(self._capacity, self.rate, elapsed_s / SMOOTHING_S)
+        elif is_clear and self.rate > 2 * self._floor:
+            self._capacity = _approach(self._capacity, self.rate, elapsed_s / CAPACITY_S)
+
+
+def max_wait_s(size_bytes: int) -> float:
+    """Return the time after which a frame leaves in any case, so that its stream gets `MIN_BITS_PER_S`."""
+    return 8 * max(size_bytes, MIN_FRAME_BYTES) / MIN_BITS_PER_S
+
+
+def _approach(value: float, goal: float, time_constants: float) -> float:
+    return goal + (value - goal) * math.exp(-time_constants)

@@ -1,0 +1,208 @@
+"""Paces the streams of a peer, and measures their delay for `peer.net.ledbat`.
+
+Every message carries the time at which it was sent, and echoes the timestamps of one that has arrived, as in NTP.
+While frames are arriving, the receiver sends messages that consist of nothing else. Users of a stream see none of this,
+but they have to keep receiving while they send frames.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from contextlib import suppress
+
+from cachetools import LRUCache
+
+from peer.errors import ProtocolError, Unreachable
+from peer.net.base import MAX_FRAME_BYTES, Stream
+from peer.net.ledbat import RateController, Route, Window, max_wait_s
+from peer.net.wire.peer_pb2 import Echo, Message
+from peer.system import runtime
+from peer.system.tasks import Notifier
+
+REPORT_BYTES = 4000
+"""The receiver sends an echo once this many bytes of frames have arrived, which is half of the smallest window."""
+
+MAX_LAG_S = 0.1
+"""Maximum time that a machine is believed to need for handling a message."""
+
+TIMER_S = 0.002
+"""Time by which a timer may be late even on an idle machine."""
+
+TIMED_SENDS = 15
+MAX_ROUTES = 256
+
+
+class Uplink:
+    """What the streams of one peer share.
+
+    Args:
+        max_bits_per_s: The user's upload limit.
+
+    Attributes:
+        controller: Decides when frames leave.
+        is_paced: Whether frames wait for the controller. Those of a server do not, since no household shares its
+            connection, and the delays that it sees are those of its partners.
+        waiting_frames: Number of streams whose next frame is waiting.
+    """
+
+    def __init__(self, max_bits_per_s: float | None = None) -> None:
+        self.controller = RateController(max_bits_per_s or math.inf)
+        self.is_paced = True
+        self.waiting_frames = 0
+        self._routes = LRUCache[tuple[str, bool, bool], Route](MAX_ROUTES)
+        self._sends_s = deque([0.0], maxlen=TIMED_SENDS)
+        self._epoch_s = runtime.monotonic()
+
+    def pace(self, stream: Stream, peer_id: str, is_dialed: bool) -> PacedStream:
+        """Return a stream that paces the frames of a new stream to the given peer."""
+        route = self._routes.setdefault((peer_id, is_dialed, stream.is_relayed), Route())
+        return PacedStream(stream, peer_id, self, route)
+
+    def now(self) -> float:
+        """Return the time for timestamps, which does not reveal how long the machine has been up."""
+        return runtime.monotonic() - self._epoch_s
+
+    @property
+    def lag_s(self) -> float:
+        """The time that this machine needs to send a message, as the lower quartile of the recent ones.
+
+        A busy CPU delays receiving about as much. That delay is not a queue, so it is subtracted from the measurements.
+        """
+        return min(MAX_LAG_S, sorted(self._sends_s)[len(self._sends_s) // 4])
+
+    def record_send(self, seconds: float) -> None:
+        """Record how long the transport took to accept a message."""
+        self._sends_s.append(seconds)
+        if seconds > 2 * MAX_LAG_S:
+            self.controller.record_blocking(seconds)
+
+
+class PacedStream:
+    """A `peer.net.base.IncomingStream` whose frames share an `Uplink`. All other messages leave immediately."""
+
+    def __init__(self, stream: Stream, peer_id: str, uplink: Uplink, route: Route) -> None:
+        self.peer_id = peer_id
+        self._stream = stream
+        self._uplink = uplink
+        self._route = route
+        self._sending = asyncio.Lock()
+        self._echo: Echo | None = None  # of the fastest message since the last echo
+        self._frame_bytes = 0  # received so far
+        self._echoed_bytes = 0
+        self._window = Window()
+        self._acknowledged = Notifier()
+        self._partner_lag_s = 0.0
+
+    @property
+    def sent_bytes(self) -> int:
+        """Total size of the messages sent so far, including reports."""
+        return self._stream.sent_bytes
+
+    @property
+    def received_bytes(self) -> int:
+        """Total size of the messages received so far, including reports."""
+        return self._stream.received_bytes
+
+    @property
+    def is_relayed(self) -> bool:
+        """Whether the traffic passes through a relay."""
+        return self._stream.is_relayed
+
+    @property
+    def frame_bytes(self) -> int:
+        """The size of a frame that hardly delays other traffic, and that both machines can keep up with."""
+        if not self._uplink.is_paced:
+            return self._stream.frame_bytes
+        lag_s = max(self._uplink.lag_s, self._partner_lag_s)
+        return min(self._stream.frame_bytes, self._window.frame_bytes, self._uplink.controller.frame_bytes(lag_s))
+
+    async def send(self, message: Message, timeout_s: float) -> None:
+        """Send a message, after waiting for its turn if it is a frame."""
+        uplink = self._uplink
+        if uplink.is_paced and _is_frame(message):
+            await self._wait_for_turn(message.ByteSize())
+        async with self._sending:
+            sent_s = uplink.now()
+            stamped = Message(sent_s=sent_s, echo=self._take_echo())
+            stamped.MergeFrom(message)
+            await self._stream.send(stamped, timeout_s)
+            uplink.record_send(uplink.now() - sent_s)
+
+    async def receive(self, timeout_s: float) -> Message | None:
+        """Return the next message that is more than a report.
+
+        Raises:
+            ProtocolError: If a timestamp is invalid.
+        """
+        if self._frame_bytes >= self._echoed_bytes + REPORT_BYTES and not self._sending.locked():
+            with suppress(Unreachable):  # The partner's last messages may still be waiting.
+                await self.send(Message(), timeout_s)
+        end_s = self._uplink.now() + timeout_s
+        left_s = timeout_s
+        while (message := await self._stream.receive(left_s)) is not None and message.HasField("sent_s"):
+            self._take_timestamps(message)
+            if message.ListFields():
+                break
+            if (left_s := round(end_s - self._uplink.now(), 1)) <= 0:
+                raise Unreachable(f"the remote peer sent no data for {timeout_s:g} s")
+        return message
+
+    async def close(self) -> None:
+        """Close the stream."""
+        await self._stream.close()
+
+    async def _wait_for_turn(self, size_bytes: int) -> None:
+        uplink = self._uplink
+        deadline_s = uplink.now() + max_wait_s(size_bytes)
+        uplink.waiting_frames += 1
+        try:
+            if self._window.is_full:
+                timeout_s = uplink.controller.max_window_wait_s(size_bytes, uplink.waiting_frames)
+                await self._acknowledged.wait_for(lambda: not self._window.is_full, timeout_s)
+            if wait_s := uplink.controller.schedule(size_bytes, uplink.now(), deadline_s, max(TIMER_S, uplink.lag_s)):
+                await asyncio.sleep(wait_s)
+        finally:
+            uplink.waiting_frames -= 1
+        self._window.record_frame(size_bytes)
+
+    def _take_echo(self) -> Echo | None:
+        echo, self._echo = self._echo, None
+        if echo is not None:
+            echo.frame_bytes = self._echoed_bytes = self._frame_bytes
+        return echo
+
+    def _take_timestamps(self, message: Message) -> None:
+        """Evaluate the timestamps of a message, and remove them."""
+        now_s = self._uplink.now()
+        echo = message.echo
+        if not all(0 <= each < 1e10 for each in (message.sent_s, echo.sent_s, echo.received_s, echo.lag_s)):
+            raise ProtocolError("malformed", "received an invalid timestamp")
+        if message.HasField("echo"):
+            self._report_delay(echo, now_s - echo.sent_s - (message.sent_s - echo.received_s))
+        size_bytes = message.ByteSize()
+        if self._echo is None or now_s - message.sent_s <= self._echo.received_s - self._echo.sent_s:
+            self._echo = Echo(sent_s=message.sent_s, received_s=now_s, size_bytes=size_bytes, lag_s=self._uplink.lag_s)
+        message.ClearField("sent_s")
+        message.ClearField("echo")
+        if _is_frame(message):
+            self._frame_bytes += message.ByteSize()
+
+    def _report_delay(self, echo: Echo, rtt_s: float) -> None:
+        uplink = self._uplink
+        now_s = uplink.now()
+        self._partner_lag_s = min(MAX_LAG_S, echo.lag_s)
+        if not 0 <= rtt_s <= now_s:  # One of the machines has been suspended in the meantime.
+            return
+        delay_s = self._route.measure_queue(echo.received_s - echo.sent_s, rtt_s, now_s)
+        own_s = uplink.controller.transmission_s(echo.size_bytes) + uplink.lag_s + self._partner_lag_s
+        queue_s = max(0.0, delay_s - own_s)
+        acked_bytes = self._window.acknowledge(echo.frame_bytes, queue_s, uplink.controller.target_s)
+        self._acknowledged.notify()
+        uplink.controller.report(self.peer_id, acked_bytes, queue_s, self._route.rtt_s, now_s)
+
+
+def _is_frame(message: Message) -> bool:
+    """Return whether a message is part of a leg or of a block. The fragments of a run's files are larger."""
+    return message.HasField("frame") or (message.HasField("fragment") and message.ByteSize() <= MAX_FRAME_BYTES)
