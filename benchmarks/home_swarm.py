@@ -5,8 +5,8 @@ Runs a swarm of grids/home_swarm.toml with `peer join` processes on an emulated 
 padded by sleeping, as if each peer had its own GPU. The baseline is the fastest daemon, given 1, 2 and 4 times the
 time. Requires Linux and root. Exits with 1 if the two speed-ups differ by more than 20 %.
 
-The "thin" swarm is not simulated. It runs three times instead: by gossip, with an auxiliary peer, and with an auxiliary
-peer that is killed halfway.
+The "thin" swarm is not simulated. It runs by gossip, and once more with half of the upload. Exits with 1 unless the
+idle upload gains a fifth. With --auxiliary, it also runs with an auxiliary peer, and with one that is killed halfway.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import shutil
 import sys
 from argparse import ArgumentParser, Namespace
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -41,7 +41,8 @@ from benchmarks.harness import (
     padded_steps,
     run_benchmark,
 )
-from peer import SwarmConfig, create_run
+from peer import create_run
+from peer.averaging.pacing import UPLOAD_SHARE
 from peer.cli.main import main as run_peer
 from peer.lm.daemon.run_data import pin_corpus
 from peer.lm.data.sampler import heldout_batches
@@ -76,6 +77,7 @@ It sends about 70 kbit/s, which is 1.4 % of a 5 Mbit/s connection but would be 4
 """
 
 MAX_DIFFERENCE = 0.2
+MIN_GAIN = 1.2
 TIMEOUT_S = 7200.0
 
 COLUMNS = {
@@ -93,6 +95,7 @@ def main() -> None:
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--data", metavar="PATH", help="training text (default: the bundled novel)")
     parser.add_argument("--swarm", choices=SWARMS, default=SWARMS[0], help="the eight peers (default: %(default)s)")
+    parser.add_argument("--auxiliary", action="store_true", help="add the runs of the thin swarm that have one")
     run_benchmark(parser, measure)
 
 
@@ -114,17 +117,21 @@ def measure(options: Namespace, folder: Path) -> Report:
             run_once(label, f"alone-{times / 4:g}", train_daemons)
             for label, times in zip(THIN_BASELINES, TIMES, strict=True)
         ]
-        rows = [
-            run_once("thin", name, partial(train_daemons, auxiliary_share=share)) | {"run": label}
-            for name, label, share in (
-                ("thin", "gossip", 0.0),
-                ("thin-auxiliary", "with an auxiliary peer", 1.0),
-                ("thin-killed", "which is killed halfway", 0.5),
-            )
+        variants = [
+            ("thin-half", "gossip with --share 0.5", partial(train_daemons, options=["--share=0.5"])),
+            ("thin", "gossip", partial(train_daemons)),
         ]
+        if options.auxiliary:
+            variants += [
+                ("thin-auxiliary", "with an auxiliary peer", partial(train_daemons, auxiliary_share=1.0)),
+                ("thin-killed", "which is killed halfway", partial(train_daemons, auxiliary_share=0.5)),
+            ]
+        rows = [run_once("thin", name, train) | {"run": label} for name, label, train in variants]
         for row in (*alone, *rows):
             row["speedup"] = speedup(row["loss"], [each["loss"] for each in alone])
-        return Report(describe(experiments["thin"], rows[0]["parameters"]), COLUMNS, [*alone, *rows])
+        has_gained = rows[1]["speedup"] >= MIN_GAIN * rows[0]["speedup"]
+        failures = [] if has_gained else ["the idle upload gains less than a fifth"]
+        return Report(describe(experiments["thin"], rows[0]["parameters"]), COLUMNS, [*alone, *rows], failures=failures)
     real = run_once(options.swarm, options.swarm, train_daemons)
     alone = [run_once(f"alone, {times} × the time", f"alone-{times}", train_daemons) for times in TIMES]
     simulated = run_once(options.swarm, f"{options.swarm}-simulated", lambda experiment, _: simulate(experiment))
@@ -150,11 +157,14 @@ def speedup(loss: float, baselines: list[float]) -> float:
     return float(np.exp(np.interp(loss, baselines[::-1], np.log(TIMES[::-1]), left=math.nan, right=math.nan)))
 
 
-def train_daemons(experiment: Experiment, folder: Path, auxiliary_share: float = 0.0) -> dict[str, Any]:
+def train_daemons(
+    experiment: Experiment, folder: Path, auxiliary_share: float = 0.0, options: Sequence[str] = ()
+) -> dict[str, Any]:
     """Run an experiment with real daemons, and return its row. The loss is that of the worst peer.
 
     A daemon that trains alone has no network delays to experience, so its steps are counted instead of padded. An
     auxiliary peer takes the place of the bootstrap node, and is killed after the fraction `auxiliary_share` of the run.
+    `options` are passed to each `peer join`.
     """
     log(f"{experiment.label}: daemons")
     links = experiment.load_links().peers
@@ -165,7 +175,7 @@ def train_daemons(experiment: Experiment, folder: Path, auxiliary_share: float =
             run = create_run(pin_corpus(run), organizer.path)
             swarm.run_file.write_text(run.to_toml(), encoding="utf-8")
             appointment = appoint_auxiliary(run, organizer, swarm.network.address(BOOTSTRAP), DHT_PORT)
-            max_mbit = AUXILIARY_RATIO * SwarmConfig.share * sum(each.up_mbit for each in links)
+            max_mbit = AUXILIARY_RATIO * UPLOAD_SHARE * sum(each.up_mbit for each in links)
             server = swarm.start_auxiliary(appointment, f"--max-upload={max_mbit:.3f}Mbit")
         else:
             server = swarm.start_bootstrap()
@@ -175,7 +185,7 @@ def train_daemons(experiment: Experiment, folder: Path, auxiliary_share: float =
             save_ports(home.path, 0, DHT_PORT)
             program = (sys.executable, __file__, "padded", str(link.step_s if len(links) > 1 else 0.0))
             data = ["--data", experiment.run.data.corpus[0]] if auxiliary_share else []
-            swarm.start_peer(host, [*swarm.join_command(host, home, program), *data])
+            swarm.start_peer(host, [*swarm.join_command(host, home, program), *data, *options])
         swarm.wait_for_rounds(1, TIMEOUT_S)
         if server.poll() is not None:
             raise BenchmarkError("the public node has exited; add --keep to see its log")
