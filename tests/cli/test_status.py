@@ -338,7 +338,7 @@ def test_the_sending_rate_is_shown_from_the_first_exchange_until_after_the_exit(
     ("start", "seconds", "skip", "expected"),
     [
         (replace(START, max_upload=1e6), 1.0, NO_BANDWIDTH, "--max-upload; this is what limits"),
-        (replace(START, max_upload=5e6), 1.0, BUSY, "--share; this is what limits"),
+        (replace(START, max_upload=5e6), 1.0, BUSY, "the idle bandwidth or --share; this is what limits"),
         (replace(START, max_upload=5e6, max_download=1e6), 1.0, BUSY, "--max-download; this is what limits"),
         (replace(START, max_upload=1e6), 5.0, NO_BANDWIDTH, "--max-upload; not reached, because partners"),
     ],

@@ -42,11 +42,11 @@ def test_the_forecast_warns_of_a_swarm_that_hardly_exchanges() -> None:
     assert estimate_speedup([Machine(1.0, 1.0, count=8)], run_s=12.0) < 1  # measured: far behind one peer
 
 
-def test_the_plan_follows_from_the_budget_the_speeds_and_half_of_the_upload() -> None:
+def test_the_plan_follows_from_the_budget_the_speeds_and_most_of_the_upload() -> None:
     plan = plan_run(RUN.with_length(36 * 10**9, None, None), ["100k@10Mbit", "8x50k@40Mbit"])
     assert (plan.peers, plan.max_speedup, plan.seconds, plan.tokens) == (9, 5, 72_000, 36e9)
     sweep_bits = 2.5 * 124e6
-    assert plan.sweeps == pytest.approx((72_000 * 5e6 / sweep_bits, 72_000 * 20e6 / sweep_bits), rel=0.02)
+    assert plan.sweeps == pytest.approx((72_000 * 8e6 / sweep_bits, 72_000 * 32e6 / sweep_bits), rel=0.02)
 
 
 @pytest.mark.parametrize("limits", [(5 * 10**9, None, None), (None, None, 86_400.0), (50 * 10**9, None, 86_400.0)])
@@ -60,7 +60,7 @@ def test_each_alternative_is_the_forecast_of_the_changed_swarm(limits: tuple[int
 
 
 def test_a_run_that_is_too_short_for_its_swarm_is_advised_against() -> None:
-    advice = " ".join(plan_run(Manifest.preset("gpt-10m"), ["20xrtx4090@10Mbit"]).advice)
+    advice = " ".join(plan_run(Manifest.preset("gpt-10m"), ["20xrtx4090@6Mbit"]).advice)
     assert "better alone" in advice and "--duration" in advice and "half the size" not in advice
 
 
@@ -100,5 +100,5 @@ def test_an_auxiliary_peer_helps_thin_uplinks_but_not_a_swarm_that_has_fiber() -
     run = Manifest.preset("gpt-720m").with_length(None, None, 86_400.0)
     thin, fiber = (plan_run(run, ["28xrtx3090@10Mbit", f"4xrtx3090@{each}"]) for each in ("10Mbit", "1Gbit"))
     assert thin.auxiliary.speedup > 1.2 * thin.forecast.speedup and "of traffic per day" in thin.advice[-1]
-    assert 0.5 * 32 * 5e6 < thin.auxiliary.received_bits_per_s < 32 * 5e6
+    assert 0.5 * 32 * 8e6 < thin.auxiliary.received_bits_per_s < 32 * 8e6
     assert "almost nothing" in fiber.advice[-1]

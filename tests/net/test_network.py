@@ -133,7 +133,7 @@ async def test_streams_are_rate_limited(start: StartNetwork) -> None:
     stream = await a.dial(a.addresses[0], S)
     await stream.send(HELLO, S)
     await stream.close()
-    assert limits.sent_bytes == HELLO.ByteSize()
+    assert limits.sent_bytes == stream.sent_bytes == HELLO.ByteSize() + 10  # The timestamp takes ten bytes.
 
 
 # ---------------------------------------------------------------- two daemons with one identity
