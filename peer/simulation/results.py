@@ -218,13 +218,19 @@ def speedup(results: Mapping[int, Result], grid: Iterable[Mapping[int, Result]])
         outcomes = [each.outcome for each in run.values()]
         return fmean(each.seconds_simulated for each in outcomes), fmean(each.heldout_average for each in outcomes)
 
+    return (
+        None if is_baseline(results) else interpolate_speedup(*end_of(results), map(end_of, filter(is_baseline, grid)))
+    )
+
+
+def interpolate_speedup(seconds: float, loss: float, baselines: Iterable[tuple[float, float]]) -> float | None:
+    """Return the `speedup` of a run with a duration and a final loss, given those of the baselines."""
     curve: dict[float, float] = {}  # Maps each loss to the logarithm of the training time.
-    ends = (end_of(run) for run in grid if is_baseline(run))
-    for seconds, loss in sorted(end for end in ends if math.isfinite(end[1])):
-        if loss < min(curve, default=math.inf):
-            curve[loss] = math.log(seconds)
-    (seconds, loss), losses = end_of(results), sorted(curve)
-    if is_baseline(results) or not curve or not losses[0] <= loss <= losses[-1]:
+    for baseline_s, baseline_loss in sorted(each for each in baselines if math.isfinite(each[1])):
+        if baseline_loss < min(curve, default=math.inf):
+            curve[baseline_loss] = math.log(baseline_s)
+    losses = sorted(curve)
+    if not curve or not losses[0] <= loss <= losses[-1]:
         return None
     return math.exp(np.interp(loss, losses, [curve[each] for each in losses])) / seconds
 
