@@ -32,8 +32,7 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.models.configs import quiet_transformers, resolve_config
 from peer.lm.models.lora import LoraConfig
-from peer.net.base import MAX_FRAME_BYTES
-from peer.net.ledbat import MIN_FRAME_BYTES
+from peer.net.ledbat import MAX_FRAME_BYTES, MIN_FRAME_BYTES
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Answer, Message, Offer, Summary
 from peer.replica.state import Tensors, shapes_of

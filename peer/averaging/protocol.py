@@ -31,7 +31,7 @@ from torch import Tensor
 from peer.averaging.delta import Batch, Delta, ExchangeLayout
 from peer.averaging.pacing import ArrivalTimer
 from peer.errors import ProtocolError, Refusal, refusal_from_peer
-from peer.net.base import MAX_FRAME_BYTES
+from peer.net.ledbat import MAX_FRAME_BYTES
 from peer.net.wire.peer_pb2 import Abort, Ack, Commit, Done, Frame, Message
 
 

@@ -30,9 +30,6 @@ T = TypeVar("T")
 LONGEST_LIFE_S = 300.0
 """Maximum lifetime of a DHT value, in seconds. Values with a longer remaining lifetime are ignored."""
 
-MAX_FRAME_BYTES = 64 * 1024
-"""Maximum payload size of a frame in bytes."""
-
 STAGGER_S = 0.5
 STRAGGLER_S = 1.0
 REFUSAL_TIMEOUT_S = 15.0

@@ -27,7 +27,7 @@ from google.protobuf.message import DecodeError
 
 from peer.errors import ConfigError, PeerError, ProtocolError, Unreachable, printable
 from peer.net.addresses import LOOPBACK, format_address, ip_version, parse_peer, with_key
-from peer.net.base import MAX_FRAME_BYTES, Serve, cancel_tasks
+from peer.net.base import Serve, cancel_tasks
 from peer.net.identity import (
     NAME,
     SHARED_ISSUER,
@@ -38,6 +38,7 @@ from peer.net.identity import (
     root_certificate,
     signer_of,
 )
+from peer.net.ledbat import MAX_FRAME_BYTES
 from peer.net.limits import RateLimits
 from peer.net.wire.peer_pb2 import DESCRIPTOR, Message
 from peer.net.wire.peer_pb2_grpc import add_RelayServicer_to_server

@@ -42,6 +42,9 @@ that jitter cannot keep a peer at the floor.
 FRAME_S, MIN_FRAME_BYTES = 0.012, 2048
 """Duration and minimum size of a frame. Its packets leave in one burst, which adds to the queue."""
 
+MAX_FRAME_BYTES = 64 * 1024
+"""Maximum payload size of a frame in bytes."""
+
 START_WINDOW_BYTES, MIN_WINDOW_BYTES = 16 * 1024, 8 * 1024
 
 WINDOW_TARGETS = 3.0

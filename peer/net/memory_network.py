@@ -15,9 +15,9 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from peer.errors import PeerError, Unreachable
-from peer.net.base import MAX_FRAME_BYTES, Access, BootstrapFailure, Member, Reachability, Serve, StaleLink, Stream
+from peer.net.base import Access, BootstrapFailure, Member, Reachability, Serve, StaleLink, Stream
 from peer.net.dht_keys import SwarmSize, key_of
-from peer.net.ledbat import MIN_FRAME_BYTES, Bandwidth
+from peer.net.ledbat import MAX_FRAME_BYTES, MIN_FRAME_BYTES, Bandwidth
 from peer.net.lookup import look_up
 from peer.net.records.liveness import RETENTION_S
 from peer.net.wire.peer_pb2 import Message

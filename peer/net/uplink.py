@@ -15,8 +15,8 @@ from contextlib import suppress
 from cachetools import LRUCache
 
 from peer.errors import ProtocolError, Unreachable
-from peer.net.base import MAX_FRAME_BYTES, Stream
-from peer.net.ledbat import RateController, Route, Window, max_wait_s
+from peer.net.base import Stream
+from peer.net.ledbat import MAX_FRAME_BYTES, RateController, Route, Window, max_wait_s
 from peer.net.wire.peer_pb2 import Echo, Message
 from peer.system import runtime
 from peer.system.tasks import Notifier

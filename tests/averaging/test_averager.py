@@ -20,7 +20,8 @@ from peer.averaging.pacing import BandwidthBudget
 from peer.averaging.score import Effect
 from peer.errors import Unreachable
 from peer.lm.training.evaluation import WeightSpread
-from peer.net.base import MAX_FRAME_BYTES, cancel_tasks
+from peer.net.base import cancel_tasks
+from peer.net.ledbat import MAX_FRAME_BYTES
 from peer.net.memory_network import MemoryHub
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Ack, Frame, Inquiry, Message, Offer, Outcome

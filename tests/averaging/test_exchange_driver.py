@@ -14,8 +14,8 @@ from peer.averaging.delta import SlicedModel
 from peer.averaging.exchange import LEAVING
 from peer.averaging.exchange_driver import MAX_EXCHANGE_S, ExchangeDriver
 from peer.averaging.protocol import ExchangeProtocol, ExchangeState
-from peer.net.base import MAX_FRAME_BYTES, Stream
-from peer.net.ledbat import MIN_FRAME_BYTES
+from peer.net.base import Stream
+from peer.net.ledbat import MAX_FRAME_BYTES, MIN_FRAME_BYTES
 from peer.net.memory_network import MemoryHub
 from peer.net.wire.peer_pb2 import Ack, Frame, Message
 from peer.replica.state import State

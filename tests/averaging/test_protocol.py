@@ -17,7 +17,7 @@ from peer.averaging.codec import CODECS
 from peer.averaging.delta import Batch
 from peer.averaging.protocol import FINAL, TABLE, Event, ExchangeProtocol, ExchangeState
 from peer.errors import ProtocolError, Refusal
-from peer.net.base import MAX_FRAME_BYTES
+from peer.net.ledbat import MAX_FRAME_BYTES
 from peer.net.wire.peer_pb2 import Abort, Ack, Commit, Done, Frame, Message, Offer
 from peer.replica.state import Tensors
 from tests.support.tensors import Pair, Tamper, dense, normal, squared_distance

@@ -11,8 +11,7 @@ from itertools import count
 
 import numpy as np
 
-from peer.net.base import MAX_FRAME_BYTES
-from peer.net.ledbat import RateController, Route, Window, max_wait_s
+from peer.net.ledbat import MAX_FRAME_BYTES, RateController, Route, Window, max_wait_s
 from peer.net.uplink import REPORT_BYTES
 
 POLL_S = 0.01

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from peer.net.base import MAX_FRAME_BYTES, Stream
+from peer.net.base import Stream
+from peer.net.ledbat import MAX_FRAME_BYTES
 from peer.net.wire.peer_pb2 import Message
 
 

@@ -10,7 +10,7 @@ from torch import Tensor
 from peer.averaging.delta import Delta, SlicedModel
 from peer.averaging.protocol import ExchangeProtocol, ExchangeState
 from peer.errors import Refusal
-from peer.net.base import MAX_FRAME_BYTES
+from peer.net.ledbat import MAX_FRAME_BYTES
 from peer.net.wire.peer_pb2 import Message
 from peer.replica.state import Tensors, shapes_of
 
