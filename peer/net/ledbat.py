@@ -32,6 +32,12 @@ MIN_BITS_PER_S = 32e3
 FLOOR = 0.1
 """Fraction of its capacity that a peer keeps if the household uploads all day, so that it remains part of the swarm."""
 
+SLOWDOWN_AFTER_S, SLOWDOWN_S = 30.0, 8.0
+"""After the first time at the floor, a peer ignores it for the second time, like the slowdown of LEDBAT++.
+
+If the queue then empties, it was the peer's own, and the connection has become slower than the floor.
+"""
+
 TARGET_S = 0.01
 """The queueing delay at which the rate stays the same. On a slow connection, it is at least one smallest frame.
 
@@ -241,6 +247,7 @@ class RateController:
         self._next_s = -math.inf
         self._reported_s = -math.inf
         self._limited_s = 0.0  # time for which the rate has held frames back since the last report
+        self._floored_s = 0.0  # time since the estimate has reached the floor
         self._calm_s = 60.0  # the same since the queue was last near the target
 
     @property
@@ -252,7 +259,7 @@ class RateController:
     @property
     def target_s(self) -> float:
         """The queueing delay at which the rate stays the same."""
-        scale = math.sqrt(max(1.0, self._capacity / self._estimate))
+        scale = math.sqrt(min(1 / FLOOR, max(1.0, self._capacity / self._estimate)))
         return max(scale * TARGET_S, self.transmission_s(MIN_FRAME_BYTES))
 
     def frame_bytes(self, lag_s: float = 0.0) -> int:
@@ -276,11 +283,6 @@ class RateController:
     def max_window_wait_s(self, size_bytes: int, streams: int) -> float:
         """Return how long a frame waits for a full window, so that `streams` such streams together keep the floor."""
         return min(max_wait_s(size_bytes), 8 * size_bytes * streams / self._floor)
-
-    def record_blocking(self, seconds: float) -> None:
-        """Record that TCP has held a frame back. At the floor, this shows that the connection has become slower."""
-        if self.rate <= FLOOR * self._capacity:
-            self._capacity *= math.exp(-seconds / CAPACITY_S)
 
     # ------------------------------------------------------------------ reports
 
@@ -314,13 +316,21 @@ class RateController:
         elif error < 0:
             decline = math.exp(max(error, -MAX_DECLINE) * elapsed_s / (2 * response_s))
             self._estimate = min(decline * self._estimate, self._delivery.bits_per_s)
+        if self._is_slowed_down and is_clear and queue_s < target_s + 8 * MIN_FRAME_BYTES / self._delivery.bits_per_s:
+            self._capacity = min(self._capacity, self._delivery.bits_per_s)
+        self._floored_s = self._floored_s + elapsed_s if self._estimate <= FLOOR * self._capacity else 0.0
         self._estimate = max(self._floor, self._estimate)
         self.rate = max(self._floor, self._estimate * math.exp(min(0.0, error)))
         self._update_bandwidth(elapsed_s, is_clear)
 
     @property
+    def _is_slowed_down(self) -> bool:
+        return 0 < self._floored_s - SLOWDOWN_AFTER_S < SLOWDOWN_S
+
+    @property
     def _floor(self) -> float:
-        return min(self._max_bits_per_s, max(MIN_BITS_PER_S, FLOOR * self._capacity))
+        share = 0.0 if self._is_slowed_down else FLOOR
+        return min(self._max_bits_per_s, max(MIN_BITS_PER_S, share * self._capacity))
 
     def _raise_estimate(self, exponent: float, confirmed: list[float]) -> None:
         """Raise the estimate as far as the user's limit and the sorted confirmed rates allow."""

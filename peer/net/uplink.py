@@ -75,8 +75,6 @@ class Uplink:
     def record_send(self, seconds: float) -> None:
         """Record how long the transport took to accept a message."""
         self._sends_s.append(seconds)
-        if seconds > 2 * MAX_LAG_S:
-            self.controller.record_blocking(seconds)
 
 
 class PacedStream:

@@ -121,9 +121,7 @@ class Household:
                     reported_bytes = sent_bytes
                     report = self._report(controller, partner, window, sent_bytes, size_bytes, delay_s)
                     self._start(report, delay_s + partner.latency_s)
-                if delay_s > BUFFER_S:
-                    yield delay_s - BUFFER_S
-                    controller.record_blocking(delay_s - BUFFER_S)
+                yield max(0.0, delay_s - BUFFER_S)
             yield self.random.uniform(0.0, 2 * leg_s)
 
     def _report(

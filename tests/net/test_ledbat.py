@@ -93,12 +93,13 @@ def test_a_latecomer_behind_the_same_router_neither_starves_nor_takes_over() -> 
 
 
 @pytest.mark.slow
-def test_the_floor_follows_a_connection_that_has_become_much_slower() -> None:
+@pytest.mark.parametrize("bits_per_s", [0.5e6, 1.6e6])
+def test_the_floor_follows_a_connection_that_has_become_much_slower(bits_per_s: float) -> None:
     household = Household(20e6)
     household.add_peer(*partners())
     household.run(20)
-    household.uplink.bits_per_s = 1e6
-    household.run(150)
+    household.uplink.bits_per_s = bits_per_s
+    household.run(60)
     (share,), queue_s = household.run(30)
     assert share > 0.9 and queue_s < 0.15
 
