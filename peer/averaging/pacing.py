@@ -49,8 +49,8 @@ MIN_EXCHANGE_BYTES = 2048
 OFFERS_PER_INTERVAL = 4
 """Maximum number of offers per interval while none is accepted. Each offer costs a request and a log entry."""
 
-CATCH_UP, OFFER_ROUND_TRIPS = 1.5, 4
-"""While all slices are free, an offer may spend this multiple of the allowance of one interval or these round trips."""
+OFFER_ROUND_TRIPS = 4
+"""While all slices are free, an offer may spend the allowance of one interval, or of this many round trips."""
 
 CHEAP_BITS_PER_S = 2e6
 """A rate that a peer spends even if the forecast, which is only an estimate, promises little for it."""
@@ -241,7 +241,7 @@ class Pacer:
         therefore shrink as the free slices run out.
         """
         period_s = max(self._interval_s, OFFER_ROUND_TRIPS * rtt_s)
-        count = CATCH_UP * self._bytes_in(period_s) / self._slice_bytes * free_slices / self.slices
+        count = self._bytes_in(period_s) / self._slice_bytes * free_slices / self.slices
         if self._useful_slice_s:
             count = min(count, self._interval_s / self._useful_slice_s)
         return min(free_slices, max(self.min_slices, math.ceil(count)))
