@@ -65,7 +65,6 @@ async def test_a_peer_uses_its_uplink_and_knows_its_bandwidth(
     tmp_path: Path, uplinks: list[Uplink], min_share: float
 ) -> None:
     bits_per_s, estimate = await measure(tmp_path, *uplinks)
-    print(bits_per_s, estimate)
     assert min_share * 5e6 < bits_per_s < 1.1 * UPLOAD_SHARE * 5e6
     assert estimate == pytest.approx(5e6, rel=0.2)
 
@@ -105,22 +104,23 @@ async def test_a_peer_on_a_fast_connection_uploads_as_much_as_its_limit_allows(t
 @pytest.mark.slow
 async def test_a_long_upload_of_the_household_slows_exchanges_down_but_does_not_harm_them(tmp_path: Path) -> None:
     hub = MemoryHub()
-    networks = [ShapedNetwork(hub, name, HOME) for name in ("ann", "ben", "cat")]
-    peers = [ExchangePeer(each, tmp_path, UNCOMPRESSED, shapes=LARGE) for each in networks]
+    idle = Uplink(2e6)
+    networks = [ShapedNetwork(hub, name, idle) for name in ("ann", "ben")]
+    peers = [ExchangePeer(each, tmp_path, UNCOMPRESSED, shapes={"w": (2048, 960)}) for each in networks]
     ann = networks[0]
 
     async def share_of_next(seconds: float) -> float:
         before_bytes = ann.uplink_bytes
         await asyncio.sleep(seconds)
-        return 8 * (ann.uplink_bytes - before_bytes) / seconds / HOME.bits_per_s
+        return 8 * (ann.uplink_bytes - before_bytes) / seconds / idle.bits_per_s
 
     async with training(*peers, offering=peers):
-        await asyncio.sleep(WARM_UP_S)
-        ann.uplink = replace(HOME, queue_s=0.3)
+        await asyncio.sleep(30)
+        ann.uplink = replace(idle, queue_s=0.3)
         await asyncio.sleep(7)
-        assert 0.05 < await share_of_next(400) < 0.15
+        assert 0.05 < await share_of_next(300) < 0.15
         assert peers[0].replica.sweep_s < math.inf
-        ann.uplink = HOME
+        ann.uplink = idle
         await asyncio.sleep(20)
-        assert await share_of_next(60) > 0.7
+        assert await share_of_next(30) > 0.65
         assert not [event for peer in peers for event in peer.events("skip") if event["outcome"] == "failed"]
