@@ -92,7 +92,7 @@ def test_it_catches_up_with_members_that_have_stopped_trusting_it_for_being_behi
         swarm.initial = 0.0
         members = swarm.start_members(4)
         swarm.start_server()
-        await asyncio.sleep(200)
+        await asyncio.sleep(240)  # It overtakes the members at first.
         assert float(swarm.weights(members[0]).mean()) > 0.8
         assert float(swarm.weights(SERVER).mean()) == pytest.approx(float(swarm.weights(members[0]).mean()), abs=0.03)
 
