@@ -16,9 +16,13 @@ import math
 import os
 import re
 import textwrap
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
+
+from docs.charts import Speedups, speedup_bars
+from peer.simulation.results import interpolate_speedup
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGES = ("README.md", "docs/*.md", "benchmarks/README.md")
@@ -67,6 +71,56 @@ def grid(comparison: Result) -> str:
         for row in comparison["runs"]
     ]
     return markdown(columns, rows)
+
+
+def speedups(*comparisons: Result) -> str:
+    """Return one row for each swarm of speedup.toml, whose runs may have been recorded in several parts."""
+    columns = {
+        "swarm": ("swarm", ""),
+        "sweeps": ("sweeps", ",.0f"),
+        "validation loss": ("heldout_average", ".3f"),
+        "**peerloom**": ("peerloom", ".1f"),
+        "forecast": ("forecast", ".1f"),
+        "its error": ("error", "+.0%"),
+        **{name: (name, ".1f") for name in ("DiLoCo", "DiLoCo without waiting")},
+        "limit": ("max_speedup", ".1f"),
+    }
+    rows = _swarm_rows(comparisons)
+    return markdown(
+        columns, [row | {"error": row["peerloom"] and row["forecast"] / row["peerloom"] - 1} for row in rows]
+    )
+
+
+def speedup_chart(*comparisons: Result) -> Chart:
+    """Return the rows of `speedups` as bars."""
+    rows = _swarm_rows(comparisons)
+    swarms = [
+        Speedups(
+            textwrap.fill(row["swarm"], 18),
+            row["peerloom"],
+            row.get("DiLoCo"),
+            row.get("DiLoCo without waiting"),
+            row["max_speedup"],
+        )
+        for row in rows
+    ]
+    title = "How many machines a swarm is worth"
+    subtitle = f"Simulated with {rows[0]['model_bytes'] / 4000:.0f} thousand parameters, on equal connections"
+    return Chart(speedup_bars(title, subtitle, swarms), f"{title}, with peerloom and with DiLoCo")
+
+
+def _swarm_rows(comparisons: Sequence[Result]) -> list[Row]:
+    """Return peerloom's runs, with each method's speed-up under its name. Runs are labeled "SWARM, METHOD"."""
+    runs = [row for each in comparisons for row in each["runs"]]
+    ends = {row["label"]: (row["seconds_simulated"], row["heldout_average"]) for row in runs}
+    baselines = [end for label, end in ends.items() if label.startswith("alone")]
+    swarms: dict[str, dict[str, Any]] = defaultdict(dict)
+    for row in sorted(runs, key=lambda row: row["peers"]):
+        swarm, _, method = row["label"].partition(", ")
+        swarms[swarm][method] = interpolate_speedup(*ends[row["label"]], baselines)
+        if method == "peerloom":
+            swarms[swarm] |= row | {"swarm": swarm}
+    return [each for each in swarms.values() if "swarm" in each]
 
 
 def real_daemons(report: Result) -> str:
@@ -173,6 +227,8 @@ def membership(report: Result) -> str:
 FIGURES: dict[str, Callable[..., str | Chart]] = {
     "table": table,
     "grid": grid,
+    "speedups": speedups,
+    "speedup_chart": speedup_chart,
     "real_daemons": real_daemons,
     "weeks": weeks,
     "codec_yield": codec_yield,

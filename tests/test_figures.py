@@ -79,6 +79,20 @@ def test_bars_share_one_scale_that_fits_the_longest() -> None:
     assert {"A & B", "lines", "20.0", "limit 16"} <= {each.text for each in chart.findall("{*}text")}
 
 
+def test_a_swarm_is_compared_with_baselines_that_were_recorded_separately() -> None:
+    def comparison(*runs: tuple[str, float, float]) -> figures.Result:
+        common = {"peers": 8, "sweeps": 500, "forecast": 3.0, "max_speedup": 8, "model_bytes": 140_000}
+        keys = ("label", "seconds_simulated", "heldout_average")
+        return {"runs": [common | dict(zip(keys, each, strict=True)) for each in runs]}
+
+    alone = comparison(("alone, 1", 10, 2.0), ("alone, 16", 160, 1.6))
+    swarm = comparison(("8, DiLoCo", 10, 1.9), ("8, peerloom", 10, 1.8), ("8, DiLoCo without waiting", 10, 1.7))
+    assert figures.speedups(alone, swarm).splitlines()[2:] == [
+        "| 8 | 500 | 1.800 | 4.0 | 3.0 | -25% | 2.0 | 8.0 | 8.0 |"
+    ]
+    assert all(f">{each}<" in figures.speedup_chart(alone, swarm).svg for each in ("4.0", "2.0", "8.0"))
+
+
 def test_a_chart_is_a_file_that_can_be_out_of_date(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(figures.FIGURES, "bars", lambda result: figures.Chart(f"<svg>{result}</svg>", "Bars"))
     for folder in (RESULTS, figures.PICTURES):
