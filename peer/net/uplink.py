@@ -16,7 +16,7 @@ from cachetools import LRUCache
 
 from peer.errors import ProtocolError, Unreachable
 from peer.net.base import Stream
-from peer.net.ledbat import MAX_FRAME_BYTES, RateController, Route, Window, max_wait_s
+from peer.net.ledbat import RateController, Route, Window, max_wait_s
 from peer.net.wire.peer_pb2 import Echo, Message
 from peer.system import runtime
 from peer.system.tasks import Notifier
@@ -92,6 +92,7 @@ class PacedStream:
         self._window = Window()
         self._acknowledged = Notifier()
         self._partner_lag_s = 0.0
+        self._has_blocks = False
 
     @property
     def sent_bytes(self) -> int:
@@ -118,15 +119,11 @@ class PacedStream:
 
     async def send(self, message: Message, timeout_s: float) -> None:
         """Send a message, after waiting for its turn if it is a frame."""
-        uplink = self._uplink
-        if uplink.is_paced and _is_frame(message):
+        self._has_blocks |= message.HasField("state_header")
+        if self._uplink.is_paced and self._is_frame(message):
             await self._wait_for_turn(message.ByteSize())
-        async with self._sending:
-            sent_s = uplink.now()
-            stamped = Message(sent_s=sent_s, echo=self._take_echo())
-            stamped.MergeFrom(message)
-            await self._stream.send(stamped, timeout_s)
-            uplink.record_send(uplink.now() - sent_s)
+        # An empty message with an echo would be taken for a report.
+        await self._send_stamped(message, timeout_s, has_echo=bool(message.ListFields()))
 
     async def receive(self, timeout_s: float) -> Message | None:
         """Return the next message that is more than a report.
@@ -136,12 +133,13 @@ class PacedStream:
         """
         if self._frame_bytes >= self._echoed_bytes + REPORT_BYTES and not self._sending.locked():
             with suppress(Unreachable):  # The partner's last messages may still be waiting.
-                await self.send(Message(), timeout_s)
+                await self._send_stamped(Message(), timeout_s, has_echo=True)
         end_s = self._uplink.now() + timeout_s
         left_s = timeout_s
         while (message := await self._stream.receive(left_s)) is not None and message.HasField("sent_s"):
+            has_echo = message.HasField("echo")
             self._take_timestamps(message)
-            if message.ListFields():
+            if message.ListFields() or not has_echo:
                 break
             if (left_s := round(end_s - self._uplink.now(), 1)) <= 0:
                 raise Unreachable(f"the remote peer sent no data for {timeout_s:g} s")
@@ -150,6 +148,21 @@ class PacedStream:
     async def close(self) -> None:
         """Close the stream."""
         await self._stream.close()
+
+    def _is_frame(self, message: Message) -> bool:
+        """Return whether a message is part of a leg or of a block.
+
+        The fragments of a run's files are not. Their sender ends the stream, and a late report would then discard them.
+        """
+        return message.HasField("frame") or (self._has_blocks and message.HasField("fragment"))
+
+    async def _send_stamped(self, message: Message, timeout_s: float, has_echo: bool) -> None:
+        async with self._sending:
+            sent_s = self._uplink.now()
+            stamped = Message(sent_s=sent_s, echo=self._take_echo() if has_echo else None)
+            stamped.MergeFrom(message)
+            await self._stream.send(stamped, timeout_s)
+            self._uplink.record_send(self._uplink.now() - sent_s)
 
     async def _wait_for_turn(self, size_bytes: int) -> None:
         uplink = self._uplink
@@ -184,7 +197,8 @@ class PacedStream:
             self._echo = Echo(sent_s=message.sent_s, received_s=now_s, size_bytes=size_bytes, lag_s=self._uplink.lag_s)
         message.ClearField("sent_s")
         message.ClearField("echo")
-        if _is_frame(message):
+        self._has_blocks |= message.HasField("state_header")
+        if self._is_frame(message):
             self._frame_bytes += message.ByteSize()
 
     def _report_delay(self, echo: Echo, rtt_s: float) -> None:
@@ -199,8 +213,3 @@ class PacedStream:
         acked_bytes = self._window.acknowledge(echo.frame_bytes, queue_s, uplink.controller.target_s)
         self._acknowledged.notify()
         uplink.controller.report(self.peer_id, acked_bytes, queue_s, self._route.rtt_s, now_s)
-
-
-def _is_frame(message: Message) -> bool:
-    """Return whether a message is part of a leg or of a block. The fragments of a run's files are larger."""
-    return message.HasField("frame") or (message.HasField("fragment") and message.ByteSize() <= MAX_FRAME_BYTES)

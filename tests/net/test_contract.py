@@ -17,7 +17,7 @@ from peer.net.base import IncomingStream, Network, Serve, Stream
 from peer.net.identity import Identity
 from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.net.network import Endpoint, InternetNetwork
-from peer.net.wire.peer_pb2 import Abort, Frame, Inquiry, Message
+from peer.net.wire.peer_pb2 import Abort, Fragment, Inquiry, Message
 from tests.net.discovery import local, record_of, wait_for_records
 from tests.net.streams import HELLO, S, ask, echo
 
@@ -101,8 +101,9 @@ def run_id() -> str:
     return uuid4().hex
 
 
-def frame(number: int, size_bytes: int = 1) -> Message:
-    return Message(frame=Frame(payload=number.to_bytes(4) * (size_bytes // 4 + 1)))
+def fragment(number: int, size_bytes: int = 1) -> Message:
+    """Return a part of a file. Frames would be paced, which test_uplink.py covers."""
+    return Message(fragment=Fragment(payload=number.to_bytes(4) * (size_bytes // 4 + 1)))
 
 
 # ---------------------------------------------------------------- member records
@@ -183,16 +184,19 @@ async def test_a_peer_cannot_publish_or_withdraw_the_record_of_another(pair: Pai
 
 async def test_messages_flow_in_both_directions_and_are_counted(swarm: Swarm, pair: Pair) -> None:
     a, b = pair
-    large = frame(1, 1 << 20)
+    large = fragment(1, 1 << 20)
     async with swarm.connect(a, b) as (outbound, incoming):
         assert incoming.peer_id == a.peer_id
         await outbound.send(large, S)
         assert await incoming.receive(S) == large
         await incoming.send(large, S)
-        await incoming.send(frame(2), S)
-        assert [await outbound.receive(S), await outbound.receive(S)] == [large, frame(2)]
-        assert outbound.sent_bytes == incoming.received_bytes == large.ByteSize()
-        assert incoming.sent_bytes == outbound.received_bytes == large.ByteSize() + frame(2).ByteSize()
+        await incoming.send(fragment(2), S)
+        assert [await outbound.receive(S), await outbound.receive(S)] == [large, fragment(2)]
+        assert outbound.sent_bytes == incoming.received_bytes
+        assert incoming.sent_bytes == outbound.received_bytes
+        timestamps_bytes = 64
+        assert 0 <= outbound.sent_bytes - large.ByteSize() <= timestamps_bytes
+        assert 0 <= incoming.sent_bytes - large.ByteSize() - fragment(2).ByteSize() <= 2 * timestamps_bytes
 
 
 async def test_order_is_preserved_while_both_sides_send(swarm: Swarm, pair: Pair) -> None:
@@ -200,17 +204,17 @@ async def test_order_is_preserved_while_both_sides_send(swarm: Swarm, pair: Pair
 
         async def send() -> None:
             for number in range(300):
-                await stream.send(frame(number), S)
+                await stream.send(fragment(number), S)
 
         sending = asyncio.create_task(send())
-        assert [await stream.receive(S) for _ in range(300)] == [frame(number) for number in range(300)]
+        assert [await stream.receive(S) for _ in range(300)] == [fragment(number) for number in range(300)]
         await sending
 
 
 async def test_streams_are_independent(swarm: Swarm, pair: Pair) -> None:
     async def check(number: int) -> None:
         async with swarm.dial(*pair) as stream:
-            assert await ask(stream, frame(number, 10_000)) == frame(number, 10_000)
+            assert await ask(stream, fragment(number, 10_000)) == fragment(number, 10_000)
 
     await asyncio.gather(*(check(number) for number in range(24)))
 
@@ -221,8 +225,8 @@ async def test_idle_receiver_applies_backpressure(swarm: Swarm, pair: Pair) -> N
 
         async def fill() -> None:
             for number in range(64):
-                await outbound.send(frame(number, 1 << 20), 0.5)
-                sent.append(frame(number, 1 << 20))
+                await outbound.send(fragment(number, 1 << 20), 0.5)
+                sent.append(fragment(number, 1 << 20))
 
         with pytest.raises(Unreachable, match="accepted no data"):
             await fill()
@@ -232,9 +236,9 @@ async def test_idle_receiver_applies_backpressure(swarm: Swarm, pair: Pair) -> N
 async def test_the_caller_can_close_before_its_messages_are_read(swarm: Swarm, pair: Pair) -> None:
     async with swarm.connect(*pair) as (outbound, incoming):
         for number in range(20):
-            await outbound.send(frame(number, 10_000), S)
+            await outbound.send(fragment(number, 10_000), S)
         closing = asyncio.create_task(outbound.close())
-        assert [await incoming.receive(S) for _ in range(20)] == [frame(number, 10_000) for number in range(20)]
+        assert [await incoming.receive(S) for _ in range(20)] == [fragment(number, 10_000) for number in range(20)]
         assert await incoming.receive(S) is None
         assert await incoming.receive(S) is None
     await closing
@@ -244,14 +248,14 @@ async def test_the_caller_can_close_before_its_messages_are_read(swarm: Swarm, p
 async def test_the_callee_can_end_before_its_messages_are_read(swarm: Swarm, pair: Pair, closes: bool) -> None:
     async def serve(stream: Stream) -> None:
         for number in range(3):
-            await stream.send(frame(number), S)
+            await stream.send(fragment(number), S)
         if closes:
             await stream.close()
             with pytest.raises(Unreachable, match="closed"):
                 await stream.receive(S)
 
     async with swarm.dial(*pair, serve) as stream:
-        assert [await stream.receive(S) for _ in range(4)] == [frame(0), frame(1), frame(2), None]
+        assert [await stream.receive(S) for _ in range(4)] == [fragment(0), fragment(1), fragment(2), None]
         assert await stream.receive(S) is None
 
 
@@ -268,9 +272,9 @@ async def test_a_caller_that_is_still_sending_gets_the_callees_last_message(swar
     async with swarm.dial(*pair, refuse) as stream:
         with suppress(Unreachable):
             while not aborted.is_set():
-                await stream.send(frame(0, 100_000), S)
+                await stream.send(fragment(0, 100_000), S)
             for _ in range(10):
-                await stream.send(frame(0, 100_000), S)
+                await stream.send(fragment(0, 100_000), S)
         assert await stream.receive(S) == abort
 
 
@@ -321,10 +325,10 @@ async def test_a_timeout_leaves_the_stream_usable(swarm: Swarm, pair: Pair) -> N
         for stream in (outbound, incoming, outbound, incoming):
             with pytest.raises(Unreachable, match=r"sent no data for 0\.05 s"):
                 await stream.receive(0.05)
-        await outbound.send(frame(1), S)
-        await incoming.send(frame(2), S)
-        assert await incoming.receive(S) == frame(1)
-        assert await outbound.receive(S) == frame(2)
+        await outbound.send(fragment(1), S)
+        await incoming.send(fragment(2), S)
+        assert await incoming.receive(S) == fragment(1)
+        assert await outbound.receive(S) == fragment(2)
 
 
 async def test_a_cancelled_receive_loses_no_message(swarm: Swarm, pair: Pair) -> None:
@@ -355,7 +359,7 @@ async def test_closed_stream_refuses_use_and_close_is_idempotent(swarm: Swarm, p
 async def test_oversized_message_is_refused_before_sending(swarm: Swarm, pair: Pair) -> None:
     async with swarm.dial(*pair) as stream:
         with pytest.raises(ValueError, match="exceeds the limit"):
-            await stream.send(frame(1, 4 << 20), S)
+            await stream.send(fragment(1, 4 << 20), S)
         assert await ask(stream) == HELLO
 
 

@@ -14,7 +14,7 @@ from peer.net.base import Stream
 from peer.net.ledbat import MIN_BITS_PER_S
 from peer.net.memory_network import Connection, MemoryHub, MemoryNetwork
 from peer.net.uplink import Uplink
-from peer.net.wire.peer_pb2 import Echo, Frame, Message
+from peer.net.wire.peer_pb2 import Echo, Fragment, Frame, Message, StateHeader
 from peer.system import runtime
 from peer.system.tasks import background
 
@@ -76,10 +76,21 @@ async def test_a_stream_whose_partner_reports_nothing_keeps_the_lowest_rate() ->
         assert await send_for(sender, 60.0) == pytest.approx(MIN_BITS_PER_S, rel=0.15)
 
 
+@pytest.mark.parametrize("is_block", [False, True])
+async def test_the_fragments_of_a_block_are_reported_but_not_those_of_a_file(is_block: bool) -> None:
+    header = Message(state_header=StateHeader()) if is_block else Message()
+    async with connected() as (stream, other):
+        for message in (header, Message(fragment=Fragment(payload=bytes(10_000))), Message()):
+            message.sent_s = 1.0
+            await other.send(message, 1.0)
+            await stream.receive(1.0)
+        assert bool(stream.sent_bytes) == is_block
+
+
 async def test_reports_do_not_extend_a_timeout() -> None:
     async def chatter(stream: Stream) -> None:
         while True:
-            await stream.send(Message(sent_s=1.0), 1.0)
+            await stream.send(Message(sent_s=1.0, echo=Echo()), 1.0)
             await asyncio.sleep(0.3)
 
     async with connected() as (stream, other), background(chatter(other)), asyncio.timeout(3.0):
