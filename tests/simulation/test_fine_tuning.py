@@ -13,6 +13,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from benchmarks.facts import turns, write_chats
+from peer.averaging.pacing import UPLOAD_SHARE
 from peer.errors import ConfigError
 from peer.lm.models.packing import token_ids
 from peer.node.node import ABSENCE_TIMEOUT_S
@@ -131,7 +132,9 @@ def steps_per_round(
     make_swarm: MakeSwarm, max_steps: float | None, sweep_s: float, speed: float = 1.0, leave_s: float = 1e9
 ) -> list[int]:
     """Return the steps of a peer in its third to sixth round. Its partner has the given relative speed."""
-    found = timed(make_experiment("peerloom", 4, "modulo", peers=2, sweeps=9 * ROUND_S / sweep_s), 9, ROUND_S)
+    # This model is so small that one exchange holds nearly all of it, and its sides use their uplinks in turns.
+    sweeps = 2 * UPLOAD_SHARE * 9 * ROUND_S / sweep_s
+    found = timed(make_experiment("peerloom", 4, "modulo", peers=2, sweeps=sweeps), 9, ROUND_S)
     run = replace(found.run, exchange=replace(found.run.exchange, non_iid=True, max_steps_per_sweep=max_steps))
     found = replace(found, run=run, links={"step_s": STEP_S, "peers": [{}, {"speed": speed}]})
     swarm = make_swarm(make_world(found, found.load_links(), (Change(leave_s, 1, False),)))
