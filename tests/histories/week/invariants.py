@@ -53,10 +53,10 @@ def peers_in_contact_share_one_model(seen: Observations) -> Iterator[Case]:
     """
     for before, sample in zip(seen.samples, seen.samples[1:], strict=False):
         downloads_s = {each.life: each.downloaded_s for each in sample.online if each.downloads < MAX_DOWNLOADS}
-        earlier = {each.life: each.work for each in before.online}
+        earlier = {each.life: each.work.steps for each in before.online}
         ready = []
         for each in sample.online:
-            is_idle = each.work == earlier.get(each.life)
+            is_idle = each.work.steps == earlier.get(each.life)
             busy_s = max(downloads_s.values(), default=0.0) if is_idle else downloads_s.get(each.life, 0.0)
             if max(each.since_s, busy_s) + SOON_S <= sample.time_s:
                 ready.append(each)
