@@ -109,7 +109,7 @@ def speedup_chart(*comparisons: Result) -> Chart:
     return Chart(speedup_bars(title, subtitle, swarms), f"{title}, with peerloom and with DiLoCo")
 
 
-def _swarm_rows(comparisons: Sequence[Result]) -> list[Row]:
+def _swarm_rows(comparisons: Sequence[Result]) -> list[dict[str, Any]]:
     """Return peerloom's runs, with each method's speed-up under its name. Runs are labeled "SWARM, METHOD"."""
     runs = [row for each in comparisons for row in each["runs"]]
     ends = {row["label"]: (row["seconds_simulated"], row["heldout_average"]) for row in runs}
