@@ -90,8 +90,8 @@ TIMED_EXCHANGES = 8
 AUXILIARY_WEIGHT_SLACK = 2.0
 """Factor by which an auxiliary peer may outweigh a member's estimate, since they read records at different times."""
 
-MIN_OFFERED = 4
-"""An offer lists twice as many slices as it asks for, and at least this many."""
+MIN_HELD = 4
+"""Until it is answered, an offer holds twice as many slices as it asks for, and at least this many."""
 
 MIN_WAIT_S = 0.02
 RETRY_S = 0.25
@@ -316,13 +316,14 @@ class Averager:
         if self._replica.status.is_done:
             # Without steps in between, exchanges are so regular that each partner might always get the same half.
             count = self._random.randint(math.ceil(count / 2), count)
-        exchange.slices = free[: max(2 * count, MIN_OFFERED)]  # Some of these will not be free at the responder.
+        # The responder may be exchanging the stalest slices with others, so the offer lists more than it holds.
+        exchange.slices = free[: max(2 * count, MIN_HELD)]
         offer = Offer(
             protocol=PROTOCOL,
             run_id=self._run.run_id,
             exchange_id=exchange.exchange_id,
             compute_ms=self._compute_ms(count),
-            slices=exchange.slices,
+            slices=free,
             max_slices=count,
             allowance_bits_per_s=self.pacer.allowance,
             summary=replace(self._replica.summary, fingerprint=None).to_wire(),
@@ -343,7 +344,7 @@ class Averager:
             is_free = set(answer.slices) <= set(self._open.free_slices(except_for=[exchange]))
             self._begin(exchange, answer, offer.summary.work_weight, answer.work_weight)
             self.pacer.record_offer(len(answer.slices))
-            if not is_free:  # This peer has yielded the slices to a crossing offer.
+            if not is_free:  # Another offer has taken the slices in the meantime.
                 exchange.abandon(BUSY)
 
     # ------------------------------------------------------------------ as responder

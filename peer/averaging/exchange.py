@@ -25,7 +25,7 @@ class Exchange:
         role: "initiator" if this peer offered the exchange, otherwise "responder".
         is_auxiliary: Whether the partner is an auxiliary peer.
         is_relayed: Whether the stream passes through a relay, or None if this peer is the responder.
-        slices: The slices that no other exchange may use: at first the offered ones, then the agreed ones.
+        slices: The slices that no other exchange may use: at first some of the offered ones, then the agreed ones.
         sweeps: Fraction of the model that the agreed slices contain.
         size: Number of weights that the agreed slices contain.
         revision: The revision of the state that the delta is computed for (see `ReplicaStatus.revision`).

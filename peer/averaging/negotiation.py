@@ -1,8 +1,7 @@
 """Validation of offers and answers, and the choice of the slices to exchange.
 
-The initiator offers its least recently exchanged slices, and states how many of them its bandwidth allows. The
-responder chooses those that it has exchanged least recently. The checks return None on success, or a `Refusal` that
-states the reason for failure.
+The initiator offers its free slices, and states how many of them its bandwidth allows. The responder chooses those that
+both have exchanged least recently. The checks return None on success, or a `Refusal` that states the reason.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ import asyncio
 import math
 from dataclasses import replace
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median
 
 import pytest
 
@@ -67,6 +67,19 @@ async def test_a_peer_uses_its_uplink_and_knows_its_bandwidth(
     bits_per_s, estimate = await measure(tmp_path, *uplinks)
     assert min_share * 5e6 < bits_per_s < 1.1 * UPLOAD_SHARE * 5e6
     assert estimate == pytest.approx(5e6, rel=0.2)
+
+
+@pytest.mark.slow
+async def test_three_peers_find_slices_that_are_free_on_both_sides(tmp_path: Path) -> None:
+    """A sweep lasts only as long as two exchanges, so a peer's stalest slices are often held by the other two."""
+    hub = MemoryHub()
+    networks = [ShapedNetwork(hub, name, Uplink(20e6, delay_s=0.03)) for name in ("ann", "ben", "cat")]
+    peers = [ExchangePeer(each, tmp_path, replace(UNCOMPRESSED, round_seconds=60.0), shapes=LARGE) for each in networks]
+    async with training(*peers, offering=peers):
+        await asyncio.sleep(25)
+        before_bytes = fmean(each.uplink_bytes for each in networks)
+        await asyncio.sleep(50)
+        assert 8 * (fmean(each.uplink_bytes for each in networks) - before_bytes) / 50 > 0.75 * 20e6
 
 
 @pytest.mark.slow
