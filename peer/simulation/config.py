@@ -175,7 +175,8 @@ class Settings:
 
     As an alternative to `model`, `run` can be set to the path of a manifest file. `config` overrides the model's
     configuration. Each of the other tables overrides the manifest section of the same name. For a synchronous
-    algorithm, `outer` contains the fields of `SynchronousConfig` instead. See `Experiment` for the remaining keys.
+    algorithm, `outer` contains the fields of `SynchronousConfig` instead. `step_s` overrides that of the links, so that
+    runs with different batch sizes can share them. See `Experiment` for the remaining keys.
 
     `init`, `lora` and `epochs` define a fine-tuning run as the options of `peer join` do. Its organizer has the data of
     the first peer. If the peers' data differs, the organizer also passes --peers.
@@ -190,6 +191,7 @@ class Settings:
     round_seconds: float | None = None
     graph: Graph = "one-peer"
     links: Path | dict[str, Any] | None = None
+    step_s: Annotated[float, Field(ge=1e-6, le=1e6)] | None = None
     sweeps: Annotated[float, Field(ge=1e-3, le=1e9)] | None = None
     churn: Annotated[str, BeforeValidator(str)] | None = None
     non_iid: bool = False
@@ -221,6 +223,9 @@ def experiment(label: str, seed: int | None, table: Mapping[str, Any], base: Pat
         raise ConfigError(f"unknown algorithm '{settings.algorithm}'; choose from {', '.join(ALGORITHMS)}")
     if isinstance(settings.links, Path):
         settings = replace(settings, links=base.absolute() / settings.links)
+    if settings.step_s:
+        links = toml.parse(toml.read(settings.links)) if isinstance(settings.links, Path) else settings.links
+        settings = replace(settings, links=(links or {"peers": [{}]}) | {"step_s": settings.step_s})
     if settings.init and not hub.is_on_hub(settings.init):
         settings = replace(settings, init=base.absolute() / settings.init.expanduser())
     if isinstance(corpus := toml.as_tuple(settings.data.get("corpus")), tuple | list):
