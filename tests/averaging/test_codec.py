@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 import struct
+import tracemalloc
 from collections.abc import Callable, Iterator
 from random import Random
 from statistics import fmean
@@ -197,6 +198,13 @@ def test_an_exchange_holds_no_dense_copy_of_the_model(monkeypatch: pytest.Monkey
     assert 0 < largest.size_bytes <= a["w"].nbytes / 16
     assert sum(pair.layout.leg_bytes) < a["w"].nbytes / 6
     assert not any(isinstance(each, Tensor) for each in vars(pair.deltas[0]).values())
+    tracemalloc.start()  # It sees the arrays of NumPy and the messages, which are not tensors.
+    try:
+        Pair(a, b).run().apply()
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < a["w"].nbytes
 
 
 @settings(max_examples=25, deadline=None)
