@@ -21,7 +21,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
-from tempfile import TemporaryDirectory
 from typing import TypeVar
 
 from peer.auxiliary import mix
@@ -46,6 +45,7 @@ from peer.simulation.virtual_peers import VirtualPeer, World
 from peer.simulation.virtual_runtime import VirtualProcess, VirtualRunner
 from peer.swarm import Swarm
 from peer.system import runtime
+from peer.system.files import scratch_folder
 from peer.system.home import Home
 
 T = TypeVar("T")
@@ -84,7 +84,7 @@ class VirtualSwarm:
         self._mixing: list[asyncio.Future[None]] = []
         self._resources = ExitStack()
         parent = _find_memory_folder(len(world.peers) * world.model_bytes)
-        folder = Path(self._resources.enter_context(TemporaryDirectory(prefix="peer-simulate-", dir=parent)))
+        folder = self._resources.enter_context(scratch_folder(parent))
         self._resources.enter_context(_quiet_logging())
         self._runner = self._resources.enter_context(VirtualRunner(world.run.seed))
         # Only a run on different data depends on all peers being there from the start.
