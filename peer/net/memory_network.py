@@ -397,7 +397,9 @@ class _End:
         arrival_s, _ = self._inbox[0]
         if arrival_s > runtime.uptime():
             await asyncio.sleep(min(arrival_s, end_s) - runtime.uptime())
-            await self._until(lambda: arrival_s <= end_s, 0.0, "sent")
+            await self._until(lambda: True, 0.0, "sent")  # The stream may have broken in the meantime.
+            if arrival_s > end_s:
+                raise Unreachable(f"the remote peer sent no data for {timeout_s:g} s")
         _, data = self._inbox.popleft()
         self._waiting_bytes -= len(data)
         message = Message.FromString(data)

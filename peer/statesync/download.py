@@ -14,6 +14,7 @@ import torch
 
 from peer.errors import ProtocolError, Unreachable
 from peer.net.base import Network, Stream, open_request
+from peer.net.ledbat import MIN_FRAME_BYTES
 from peer.net.records.fingerprint import parse_projection
 from peer.net.records.member import Member
 from peer.net.version import PROTOCOL
@@ -21,7 +22,7 @@ from peer.net.wire.peer_pb2 import BlockRequest, Message, StateHeader, StateRequ
 from peer.replica.state import State, describe_mismatch, hash_frozen
 from peer.run.definition import Run
 from peer.statesync.state_file import Source, StateFile
-from peer.statesync.transfer import FRAGMENT_BYTES, IDLE_TIMEOUT_S, SLOW_TIMEOUT_S, receive_answer, receive_fragments
+from peer.statesync.transfer import IDLE_TIMEOUT_S, SLOW_TIMEOUT_S, receive_answer, receive_fragments
 from peer.system import runtime
 
 WINDOW = 3
@@ -167,7 +168,7 @@ class Download:
         payload = bytearray()
 
         def append(fragment: bytes) -> None:
-            if len(fragment) != min(FRAGMENT_BYTES, sizes[index] - len(payload)):
+            if len(fragment) < min(MIN_FRAME_BYTES, sizes[index] - len(payload)):
                 raise ProtocolError("malformed", f"the donor sent a fragment of invalid size {len(fragment)}")
             payload.extend(fragment)
             self.received_bytes += len(fragment)
@@ -176,7 +177,7 @@ class Download:
         answer = await _expect_answer(stream, IDLE_TIMEOUT_S)
         if not answer.HasField("block_header"):
             raise ProtocolError("malformed", "the donor sent a block without its header")
-        await receive_fragments(stream, append, sizes[index], FRAGMENT_BYTES)
+        await receive_fragments(stream, append, sizes[index], MIN_FRAME_BYTES)
         if len(payload) < sizes[index]:
             raise Unreachable("the donor ended the stream early")
         source = Source(donor.peer_id, self.headers[donor.peer_id].snapshot_id, answer.block_header.round)

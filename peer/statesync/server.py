@@ -34,7 +34,7 @@ from peer.replica.state import State
 from peer.replica.weights_view import WeightsView
 from peer.statesync.blocks import BlockLayout, BlockValues
 from peer.statesync.state_file import Source, StateFile
-from peer.statesync.transfer import FRAGMENT_BYTES, IDLE_TIMEOUT_S, SLOW_TIMEOUT_S, check_request
+from peer.statesync.transfer import IDLE_TIMEOUT_S, SLOW_TIMEOUT_S, check_request
 from peer.statesync.witnesses import sketch_blocks
 from peer.system import files, runtime
 from peer.system.tasks import background
@@ -235,12 +235,17 @@ class StateServer:
             if snapshot is None and self._replica.status.revision != revision:
                 return  # The state has been replaced. The reader reconnects and checks the new header.
             await stream.send(Message(block_header=BlockHeader(round=state.round)), IDLE_TIMEOUT_S)
-            for at in range(0, len(payload), FRAGMENT_BYTES):
-                stopping = _STOPPING if self._closed else None
-                if refusal := self._members.check_access(stream.peer_id) or stopping:
-                    raise ProtocolError(refusal.reason, refusal.detail)
-                await stream.send(Message(fragment=Fragment(payload=payload[at : at + FRAGMENT_BYTES])), IDLE_TIMEOUT_S)
+            await self._send_fragments(stream, payload)
             yield len(payload)
+
+    async def _send_fragments(self, stream: IncomingStream, block: bytes) -> None:
+        """Send a block in pieces as long as a frame, so that it neither times out nor holds up other traffic."""
+        sent_bytes = 0
+        while payload := block[sent_bytes : sent_bytes + stream.frame_bytes]:
+            if refusal := self._members.check_access(stream.peer_id) or (_STOPPING if self._closed else None):
+                raise ProtocolError(refusal.reason, refusal.detail)
+            await stream.send(Message(fragment=Fragment(payload=payload)), IDLE_TIMEOUT_S)
+            sent_bytes += len(payload)
 
     def _encode(self, layout: BlockLayout, state: State, index: int) -> bytes:
         return layout.encode(self._read(layout, state, index))

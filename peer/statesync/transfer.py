@@ -9,9 +9,6 @@ from peer.net.base import Stream
 from peer.net.version import check_protocol
 from peer.net.wire.peer_pb2 import Message, RunRequest, StateRequest
 
-FRAGMENT_BYTES = 16 * 1024
-"""Size of the fragments of a block. Each fragment resets the idle timeout, so slow connections do not time out."""
-
 IDLE_TIMEOUT_S = 20.0
 """Timeout for sending or receiving a single message, in seconds."""
 
@@ -26,7 +23,7 @@ def check_request(request: StateRequest | RunRequest, run_id: str) -> Refusal | 
 
 
 async def receive_fragments(
-    stream: Stream, write: Callable[[bytes], object], max_bytes: int, fragment_bytes: int
+    stream: Stream, write: Callable[[bytes], object], max_bytes: int, min_fragment_bytes: int
 ) -> None:
     """Call `write` on each incoming fragment until the stream ends or `max_bytes` bytes have been received.
 
@@ -36,9 +33,11 @@ async def receive_fragments(
         Unreachable: If the connection is lost.
     """
     done_bytes = 0
+    is_last = False
     while done_bytes < max_bytes and (message := await receive_answer(stream, IDLE_TIMEOUT_S)) is not None:
-        if not (payload := message.fragment.payload) or done_bytes % fragment_bytes:
+        if not (payload := message.fragment.payload) or is_last:
             raise ProtocolError("malformed", "received an incomplete fragment before the end of the transfer")
+        is_last = len(payload) < min_fragment_bytes
         done_bytes += len(payload)
         if done_bytes > max_bytes:
             raise ProtocolError("oversized", f"the peer sent more than {max_bytes} bytes")

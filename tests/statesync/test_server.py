@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from peer.net.base import Stream
-from peer.net.memory_network import MemoryHub
+from peer.net.memory_network import Connection, MemoryHub
 from peer.net.records.member import Member
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import BlockRequest, Message, StateRequest
@@ -143,6 +143,17 @@ async def test_a_long_download_outlasts_an_outage(tmp_path: Path) -> None:
     ann.fault = be_slow_and_then_offline
     await download(ann, tmp_path / "state", False, cut)
     assert ann.served == 3 * MAX_TRIES
+
+
+async def test_a_block_that_takes_minutes_arrives_in_fragments_that_do_not_time_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("peer.statesync.blocks.BLOCK_ELEMENTS", 2**18)
+    ann = await start_donor(tmp_path)
+    (size_bytes,) = BlockLayout.of(ann.state).block_bytes
+    ann.network.connection = Connection(up_bits_per_s=8 * size_bytes / 100)
+    state = await download(ann, tmp_path / "state", False)
+    assert state.round == ann.state.round and ann.served == 1
 
 
 # ---------------------------------------------------------------- exact copies

@@ -27,7 +27,7 @@ from peer.run.definition import Run
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import Download
 from peer.statesync.state_file import StateFile, file_bytes
-from peer.statesync.transfer import FRAGMENT_BYTES, SLOW_TIMEOUT_S
+from peer.statesync.transfer import SLOW_TIMEOUT_S
 from peer.system import files, runtime
 from peer.system.progress import activity
 from peer.system.units import counted, duration, size
@@ -276,8 +276,8 @@ class WeightsFetcher:
             nonlocal received_bytes
             # A donor that starts over earns no time for the bytes that it has sent before.
             if done_bytes > received_bytes and not deadline.expired():
+                earned_s = 8 * (done_bytes - received_bytes) / SLOWEST_BITS_PER_S
                 received_bytes = done_bytes
-                earned_s = 8 * FRAGMENT_BYTES / SLOWEST_BITS_PER_S
                 deadline.reschedule(min((deadline.when() or 0.0) + earned_s, clock() + SLOW_TIMEOUT_S))
 
         def describe() -> str:
