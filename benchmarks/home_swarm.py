@@ -52,7 +52,7 @@ from peer.net.hivemind_node import save_ports
 from peer.replica.checkpoints import checkpoint
 from peer.simulation.config import SWEEP_BITS, Experiment, Grid
 from peer.simulation.network_model import Link
-from peer.simulation.runner import HELDOUT_TOKENS, Simulation, load_corpora
+from peer.simulation.runner import HELDOUT_TOKENS, Simulation, forecast, load_corpora
 from peer.system.home import Home
 from tests.wan import Line
 
@@ -235,7 +235,7 @@ def simulate(experiment: Experiment) -> dict[str, Any]:
         "run": f"{experiment.label}, simulated",
         "tokens": outcome.tokens,
         "sweeps": outcome.sweeps,
-        "forecast": outcome.forecast,
+        "forecast": forecast(experiment, outcome.seconds_simulated),
         "loss": max(outcome.heldout_peers),
     }
 

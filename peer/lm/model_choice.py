@@ -64,9 +64,9 @@ class Preset:
         """Return whether a machine can train this preset, if necessary with offloading."""
         return not (group.memory_bytes and _missing_bytes(self.run.model, group.memory_bytes))
 
-    def machine(self, group: MachineGroup) -> Machine:
-        """Return how fast a group trains and exchanges this preset while it is online."""
-        return machine_of(group, self.sliced, self.run.tokens_per_step)
+    def machine(self, group: MachineGroup, online: float = 0.0) -> Machine:
+        """Return how fast a group trains and exchanges this preset while it is online (see `machine_of`)."""
+        return machine_of(group, self.sliced, self.run.tokens_per_step, online)
 
 
 @cache
@@ -204,8 +204,9 @@ class _Shift:
 
 def _parts_of_day(preset: Preset, groups: Sequence[MachineGroup]) -> list[_Shift]:
     """Split the day into parts with the same members, given that their hours overlap as much as possible."""
+    online = online_share(groups, in_shifts=False)
     return [
-        _Shift([preset.machine(each) for each in groups if each.online >= end], end - start, end)
+        _Shift([preset.machine(each, online) for each in groups if each.online >= end], end - start, end)
         for start, end in pairwise([0.0, *sorted({each.online for each in groups})])
     ]
 
@@ -213,8 +214,8 @@ def _parts_of_day(preset: Preset, groups: Sequence[MachineGroup]) -> list[_Shift
 def _typical_shift(preset: Preset, groups: Sequence[MachineGroup]) -> _Shift:
     """Return the mean membership of machines that take turns."""
     online = online_share(groups, in_shifts=True)
-    machines = [replace(preset.machine(each), count=each.count * each.online / online) for each in groups]
-    return _Shift(machines, online, online)
+    machines = [(preset.machine(each, online), each.online / online) for each in groups]
+    return _Shift([replace(each, count=share * each.count) for each, share in machines], online, online)
 
 
 def _seconds_alone(groups: Sequence[MachineGroup], law: ScalingLaw, loss: float) -> float:

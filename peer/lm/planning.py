@@ -15,7 +15,7 @@ from peer.lm.machines import MachineGroup, online_share
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.replica.state import shapes_of
-from peer.run.forecast import Forecast, Machine, estimate_speedup, run_seconds, with_auxiliary
+from peer.run.forecast import Forecast, Machine, estimate_speedup, run_seconds, with_auxiliary, with_downloads
 from peer.system.units import counted, rate, size
 
 MIN_AUXILIARY_GAIN = 1.05
@@ -108,7 +108,7 @@ def plan_run(run: Manifest, groups: Sequence[MachineGroup], in_shifts: bool = Fa
     shapes = shapes_of(causal_lm.trained_parameters(causal_lm.build_on_meta(run.config)))
     model = SlicedModel(shapes, run.exchange.codec)
     online = online_share(groups, in_shifts)
-    online_machines = [machine_of(each, model, run.tokens_per_step) for each in groups]
+    online_machines = [machine_of(each, model, run.tokens_per_step, online) for each in groups]
     shares = [each.online / online for each in groups]
     machines = [replace(each, count=share * each.count) for each, share in zip(online_machines, shares, strict=True)]
     speeds = [each.speed for each in machines]
@@ -135,8 +135,12 @@ def plan_run(run: Manifest, groups: Sequence[MachineGroup], in_shifts: bool = Fa
     )
 
 
-def machine_of(group: MachineGroup, model: SlicedModel, tokens_per_step: int) -> Machine:
-    """Return how fast a group of machines trains and exchanges a model while it is online."""
+def machine_of(group: MachineGroup, model: SlicedModel, tokens_per_step: int, online: float = 0.0) -> Machine:
+    """Return how fast a group of machines trains and exchanges a model while it is online.
+
+    The group catches up once a day if the run, which proceeds for the fraction `online` of the day, goes on without it.
+    """
     sweep_s = 8 * model.slice_bytes * model.count / BandwidthBudget().allowance(group.up_bits_per_s)
     speed = group.speed(sum(model.sizes.values()), tokens_per_step)
-    return Machine(speed, sweep_s, group.count, tokens_per_step / speed)
+    machine = Machine(speed, sweep_s, group.count, tokens_per_step / speed)
+    return with_downloads(machine, group.online * 86_400) if group.online < online else machine

@@ -25,6 +25,9 @@ DELAY_STEPS = 2.0
 AUXILIARY_GAIN = 2.5
 """Factor by which an auxiliary peer multiplies the effect of the sweeps of a peer whose upload is the limit."""
 
+DOWNLOAD_SWEEPS = 6.0
+"""Size of the state that a returning peer downloads, in sweeps: 15.5 instead of 2.55 bits per weight."""
+
 TOLERATED_LOSS = 0.05
 """Fraction of its work that a peer gives up to save traffic. Twice the upload would then gain about 2%."""
 
@@ -108,6 +111,11 @@ def with_auxiliary(machines: Sequence[Machine], min_sweep_s: float = 0.0) -> lis
         return replace(machine, sweep_s=max(machine.sweep_s / gain, min(machine.sweep_s, min_sweep_s)))
 
     return list(map(speed_up, machines))
+
+
+def with_downloads(machine: Machine, shift_s: float) -> Machine:
+    """Return a machine that comes for `shift_s` seconds at a time, without the time in which it catches up."""
+    return replace(machine, count=machine.count * shift_s / (shift_s + DOWNLOAD_SWEEPS * machine.sweep_s))
 
 
 def run_seconds(machines: Sequence[Machine], max_s: float, max_work: float = math.inf) -> float:

@@ -41,7 +41,7 @@ from peer.lm.manifest import ROUND_S, Manifest
 from peer.lm.models import causal_lm, hub
 from peer.net.records.token_count import MIN_ROUNDS
 from peer.replica.state import shapes_of
-from peer.simulation.network_model import Links
+from peer.simulation.network_model import Change, Links, churn
 from peer.system import toml
 
 MAX_PEERS = 1024
@@ -152,6 +152,15 @@ class Experiment:
             return links
         bits_per_s = self.sweeps * self.sweep_bits / (self.run.rounds * self.round_s(links))
         return links.with_upload(bits_per_s / UPLOAD_SHARE / 1e6)
+
+    def load_churn(self, links: Links) -> tuple[Change, ...]:
+        """Return the times at which peers join and leave.
+
+        Raises:
+            ConfigError: If the trace cannot be read or is invalid.
+        """
+        run = self.run
+        return churn(self.churn, self.peers, self.round_s(links), run.rounds, run.seed) if self.churn else ()
 
     @property
     def sweep_bits(self) -> float:

@@ -60,7 +60,6 @@ class Outcome:
         tokens: Number of tokens that all peers have trained on.
         sweeps: Mean upload per peer, in units of `peer.simulation.config.Experiment.sweep_bits`.
         max_speedup: The peers' total speed in units of the fastest one, counting offline peers as zero.
-        forecast: The speed-up that `peer.run.forecast` predicts, or None if it does not apply.
         is_complete: Whether the run has reached its end.
     """
 
@@ -76,7 +75,6 @@ class Outcome:
     tokens: int
     sweeps: float
     max_speedup: float
-    forecast: float | None
     is_complete: bool
 
 
@@ -129,6 +127,7 @@ class Row:
         model_share: Bytes sent per peer per round, as a fraction of the model size.
         seconds_to_reference: Simulated time, in seconds, needed to reach the reference run's final loss, or None if the
             run failed to reach that loss with at least one seed.
+        forecast: The speed-up that `peer.run.forecast` predicts, or None if it does not apply.
         speedup: Speed-up over a single peer, as computed by `speedup`.
     """
 
@@ -152,7 +151,7 @@ class Row:
     tokens: float
     sweeps: float
     max_speedup: float
-    forecast: float | None
+    forecast: float | None = None
     speedup: float | None = None
 
 
@@ -187,7 +186,6 @@ def row(label: str, results: Mapping[int, Result], reference: str, references: M
         tokens=fmean(outcome.tokens for outcome in outcomes),
         sweeps=fmean(outcome.sweeps for outcome in outcomes),
         max_speedup=outcomes[0].max_speedup,
-        forecast=outcomes[0].forecast,
     )
 
 

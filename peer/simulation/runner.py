@@ -27,9 +27,10 @@ from peer.lm.data.source import find_files
 from peer.lm.data.token_files import Corpus
 from peer.lm.models import causal_lm
 from peer.lm.training.evaluation import HeldOutComparison, mean_loss
-from peer.run.forecast import Machine, estimate_speedup, with_auxiliary
+from peer.run.forecast import Machine, estimate_speedup, with_auxiliary, with_downloads
 from peer.simulation import network_model, results
 from peer.simulation.config import Experiment, Grid, folder_name
+from peer.simulation.network_model import Presence
 from peer.simulation.plots import mean_over_seeds
 from peer.simulation.results import Outcome, Point, Result, Row
 from peer.simulation.synchronous import Synchronous
@@ -57,10 +58,7 @@ class Simulation:
         self.experiment = experiment
         self.round = 0
         links = experiment.load_links()
-        round_s = experiment.round_s(links)
-        churn = experiment.churn
-        changes = network_model.churn(churn, experiment.peers, round_s, run.rounds, run.seed) if churn else ()
-        self.world = World(experiment, corpora, links, changes, device)
+        self.world = World(experiment, corpora, links, experiment.load_churn(links), device)
         self._train_loss: float | None = None
         self._seconds = 0.0
         self._sent_bytes = 0.0
@@ -179,22 +177,26 @@ class Simulation:
             tokens=sum(peer.tokens for peer in peers),
             sweeps=8 * last.bytes / self._sweep_bits,
             max_speedup=sum(map(mul, speeds, self._online_shares)) / max(speeds),
-            forecast=self._forecast(last.seconds),
             is_complete=self.over,
         )
 
-    def _forecast(self, seconds: float) -> float | None:
-        """Return the speed-up that an organizer would be told, unless the forecast does not cover the experiment."""
-        links = self.world.links.peers
-        is_limited = all(link.up_mbit < math.inf for link in links)
-        if self.experiment.algorithm != "peerloom" or not (is_limited and seconds):
-            return None
-        allowance = BandwidthBudget().allowance
-        machines = [
-            Machine(1 / link.step_s, self._sweep_bits / allowance(1e6 * link.up_mbit), share, link.step_s)
-            for link, share in zip(links, self._online_shares, strict=True)
-        ]
-        return estimate_speedup(with_auxiliary(machines) if self.world.links.auxiliaries else machines, seconds)
+
+def forecast(experiment: Experiment, seconds: float) -> float | None:
+    """Return the speed-up that an organizer would be told, unless the forecast does not cover the experiment."""
+    links = experiment.load_links()
+    if experiment.algorithm != "peerloom" or not seconds or any(math.isinf(each.up_mbit) for each in links.peers):
+        return None
+    presence = Presence(experiment.load_churn(links), experiment.peers)
+    sweep_bits = experiment.sweep_bits
+    machines = []
+    for peer, link in enumerate(links.peers):
+        share = presence.online_share(peer, seconds)
+        machine = Machine(
+            1 / link.step_s, sweep_bits / BandwidthBudget().allowance(1e6 * link.up_mbit), share, link.step_s
+        )
+        arrivals = sum(each.present and each.peer == peer for each in presence.between(0.0, seconds))
+        machines.append(with_downloads(machine, share * seconds / arrivals) if arrivals and share else machine)
+    return estimate_speedup(with_auxiliary(machines) if links.auxiliaries else machines, seconds)
 
 
 def check(experiment: Experiment) -> None:
@@ -335,13 +337,18 @@ def summarize(grid: Grid, jobs: Iterable[Job]) -> tuple[list[Row], dict[str, lis
         The rows of the comparison table, and a mapping from each label to its measurements averaged over seeds.
     """
     found: dict[str, dict[int, Result]] = {}
+    forecasts = {}
     for job in jobs:
         if (result := job.result()) is not None:
             found.setdefault(job.experiment.label, {})[job.experiment.run.seed] = result
+            forecasts[job.experiment.label] = forecast(job.experiment, result.outcome.seconds_simulated)
     rows = [
         results.row(label, by_seed, grid.references[label], found.get(grid.references[label], {}))
         for label, by_seed in found.items()
     ]
-    rows = [replace(row, speedup=results.speedup(found[row.label], found.values())) for row in rows]
+    rows = [
+        replace(row, forecast=forecasts[row.label], speedup=results.speedup(found[row.label], found.values()))
+        for row in rows
+    ]
     means = {label: mean_over_seeds([result.points for result in by_seed.values()]) for label, by_seed in found.items()}
     return rows, means

@@ -23,6 +23,7 @@ from peer.lm.model_choice import Choice, choose_model
 from peer.lm.scaling_laws import CHINCHILLA, LAWS, MARIN, ModelSize, ScalingLaw
 from peer.monitoring.status import Status
 from peer.optimizer import Progress
+from peer.run.forecast import DOWNLOAD_SWEEPS
 
 ROOT = Path(__file__).parents[2]
 DAY_S = 86_400.0
@@ -84,12 +85,16 @@ def test_eight_hours_for_three_days_equal_one_whole_day() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("shifts", "together"), [("24x{}:4h", "4x{}"), ("3x{}:4h", "{}:12h")])
-def test_machines_in_shifts_equal_fewer_machines_that_stay_longer(shifts: str, together: str) -> None:
+def test_machines_in_shifts_equal_fewer_machines_that_stay_longer_but_for_their_downloads(
+    shifts: str, together: str
+) -> None:
     found = choose_model([parse_group(shifts.format("rtx3090@20Mbit"))], DAY_S, in_shifts=True).best
     expected = choose(1, together.format("rtx3090@20Mbit")).best
-    assert (found.online_s, found.tokens, *found.losses) == pytest.approx(
-        (expected.online_s, expected.tokens, *expected.losses)
-    )
+    assert (found.online_s, found.tokens) == pytest.approx((expected.online_s, expected.tokens))
+    training_share = found.sweeps[0] / (found.sweeps[0] + DOWNLOAD_SWEEPS)
+    law, size = LAWS[0], found.preset.size
+    ratio = law.tokens_for(size, found.losses[0]) / law.tokens_for(size, expected.losses[0])
+    assert 1 - ratio == pytest.approx(1 - training_share, rel=0.2)
 
 
 @pytest.mark.slow

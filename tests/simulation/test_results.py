@@ -30,7 +30,7 @@ from peer.simulation.results import (
     write,
 )
 
-OUTCOME = Outcome("peerloom", 2, 10, 2.0, (2.0, 2.5), 0.01, 1000.0, 60.0, 800, 4000, 40.0, 2.0, 1.5, True)
+OUTCOME = Outcome("peerloom", 2, 10, 2.0, (2.0, 2.5), 0.01, 1000.0, 60.0, 800, 4000, 40.0, 2.0, True)
 POINTS = tuple(Point(number, 20.0 * number, 0.0, None, 5.0 - number, (1.0,), 0.0) for number in range(1, 4))  # 4, 3, 2
 RESULT = Result({"peers": 2, "nested": {"a": None}}, 8000, POINTS, OUTCOME)
 
@@ -125,7 +125,7 @@ def test_speedup_interpolates_between_the_best_baselines_of_the_same_model() -> 
                 {},
                 model_bytes,
                 (),
-                Outcome("ddp", peers, 1, loss, (loss,), 0.0, 0.0, seconds, 0, 0, 0.0, 1, None, True),
+                Outcome("ddp", peers, 1, loss, (loss,), 0.0, 0.0, seconds, 0, 0, 0.0, 1, True),
             )
         }
 
@@ -137,7 +137,7 @@ def test_speedup_interpolates_between_the_best_baselines_of_the_same_model() -> 
 def test_curves_have_the_best_run_of_each_algorithm_and_size_at_each_number_of_sweeps() -> None:
     def run(label: str, peers: int, sweeps: float, speedup: float | None, **changes: Any) -> Row:
         found = replace(row(label, FIRST, label, FIRST), algorithm=label[0], peers=peers, max_speedup=peers)
-        return replace(found, sweeps=sweeps, speedup=speedup, **{"forecast": None, **changes})
+        return replace(found, sweeps=sweeps, speedup=speedup, **changes)
 
     rows = [
         run("b large", 32, 880, 9.0),

@@ -14,9 +14,9 @@ import torch
 from peer.lm.data.token_files import Corpus
 from peer.lm.training.evaluation import measure_losses
 from peer.simulation import results
-from peer.simulation.config import ALGORITHMS, Experiment, Grid, SynchronousConfig
+from peer.simulation.config import ALGORITHMS, Experiment, Grid, SynchronousConfig, experiment
 from peer.simulation.results import Outcome, Point, Result
-from peer.simulation.runner import Job, Simulation, plan
+from peer.simulation.runner import Job, Simulation, forecast, plan
 from tests.simulation.simulate_command import TEXT
 from tests.simulation.tiny_world import CORPUS, CPU, make_experiment, timed, weights
 
@@ -139,9 +139,7 @@ def folder(tmp_path: Path) -> Path:
 def test_only_a_complete_simulation_counts_as_done(folder: Path, rounds: int) -> None:
     found = job(folder)
     assert found.result() is None
-    outcome = Outcome(
-        "peerloom", 8, rounds, 2.0, (2.0,), 0.0, 10.0, 1.0, 0, 100, 1.0, 8.0, None, is_complete=rounds == 2
-    )
+    outcome = Outcome("peerloom", 8, rounds, 2.0, (2.0,), 0.0, 10.0, 1.0, 0, 100, 1.0, 8.0, is_complete=rounds == 2)
     result = Result({}, 100, (Point(rounds, 1.0, 10.0, 2.0, 2.0, (2.0,), 0.0),), outcome)
     results.write(found.file, result)
     assert job(folder).result() == (result if rounds == 2 else None)
@@ -174,3 +172,14 @@ def test_peers_upload_the_requested_sweeps(sweeps: float) -> None:
     with Simulation(replace(experiment, run=run), [CORPUS], CPU) as simulation:
         outcome = simulation.run(lambda _: None, stop=lambda: simulation.round == 8).outcome
     assert outcome.sweeps == pytest.approx(8 / 9 * sweeps, rel=0.1)
+
+
+def test_the_forecast_counts_a_latecomer_from_the_end_of_its_download(tmp_path: Path) -> None:
+    def speedup(trace: str) -> float:
+        (tmp_path / "churn.txt").write_text(trace)
+        settings = {"peers": 2, "rounds": 100, "round_seconds": 10, "sweeps": 100, "churn": "churn.txt"}
+        return forecast(experiment("label", 0, settings, tmp_path), 1000.0) or 0.0
+
+    # A sweep takes ten seconds, and a download a minute.
+    assert speedup("500 2 join") < speedup("500 2 leave") < speedup("900 2 leave") < 2
+    assert speedup("440 2 join") == pytest.approx(speedup("500 2 leave"), rel=0.01)
