@@ -15,7 +15,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import astuple, dataclass, replace
 
-MIXING_COST = 7.5
+MIXING_COST = 9.5
 SWEEPS_EXPONENT = 0.75
 """The constants c and p."""
 
