@@ -126,7 +126,7 @@ def run_seconds(machines: Sequence[Machine], max_s: float, max_work: float = mat
 def estimate_speedup(machines: Sequence[Machine], run_s: float) -> float:
     """Return the estimated speed-up, which is below 1 if the peers exchange too rarely to help each other."""
     fastest = max(each.speed for each in machines)
-    total_weight = max(1.0, sum(each.count * math.sqrt(each.speed / fastest) for each in machines))
+    total_weight = _total_weight(machines)
 
     def efficiency(machine: Machine) -> float:
         sweeps = run_s / (machine.sweep_s + DELAY_STEPS * machine.step_s)
@@ -137,7 +137,14 @@ def estimate_speedup(machines: Sequence[Machine], run_s: float) -> float:
 
 def useful_sweep_s(machines: Sequence[Machine], run_s: float) -> float:
     """Return the duration of a sweep at which a peer loses only `TOLERATED_LOSS` of its work to slow mixing."""
-    fastest = max(each.speed for each in machines)
-    total_weight = sum(each.count * math.sqrt(each.speed / fastest) for each in machines)
-    sweeps = (MIXING_COST * max(1.0, total_weight - 1) / TOLERATED_LOSS) ** (1 / SWEEPS_EXPONENT)
+    sweeps = (MIXING_COST * max(1.0, _total_weight(machines) - 1) / TOLERATED_LOSS) ** (1 / SWEEPS_EXPONENT)
     return float(run_s / sweeps)
+
+
+def _total_weight(machines: Sequence[Machine]) -> float:
+    """Return W in units of the fastest machine that is online. Slower ones stand in while a faster one is away."""
+    unit, missing = 0.0, 1.0
+    for machine in sorted(machines, key=lambda each: -each.speed):
+        unit += min(missing, machine.count) * math.sqrt(machine.speed)
+        missing = max(0.0, missing - machine.count)
+    return max(1.0, sum(each.count * math.sqrt(each.speed) for each in machines) / unit)

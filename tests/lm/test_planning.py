@@ -33,6 +33,12 @@ def test_the_forecast_approaches_the_total_speed_as_the_upload_grows(machines: l
     assert estimate_speedup([replace(each, sweep_s=1e-30) for each in machines], run_s) == pytest.approx(limit)
 
 
+def test_a_fast_machine_that_hardly_ever_comes_does_not_help_the_others_to_mix() -> None:
+    regulars = Machine(1.0, 10.0, count=8)
+    with_visitor = estimate_speedup([regulars, Machine(4.0, 10.0, count=1e-4)], 1000.0)
+    assert 4 * with_visitor == pytest.approx(estimate_speedup([regulars], 1000.0), rel=1e-3)
+
+
 @pytest.mark.parametrize("sweep_s", [1e-3, 1e9])
 def test_a_machine_alone_is_worth_one_at_any_bandwidth(sweep_s: float) -> None:
     assert estimate_speedup([Machine(5.0, sweep_s)], 1000.0) == 1
