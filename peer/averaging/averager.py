@@ -317,14 +317,14 @@ class Averager:
         if self._replica.status.is_done:
             # Without steps in between, exchanges are so regular that each partner might always get the same half.
             count = self._random.randint(math.ceil(count / 2), count)
-        # The responder may be exchanging the stalest slices with others, so the offer lists more than it holds.
+        # The responder may be exchanging the stalest slices with a third peer, so the offer lists more than it holds.
         exchange.slices = free[: max(2 * count, MIN_HELD)]
         offer = Offer(
             protocol=PROTOCOL,
             run_id=self._run.run_id,
             exchange_id=exchange.exchange_id,
             compute_ms=self._compute_ms(count),
-            slices=free,
+            slices=free if len(self._members.live) > 1 else exchange.slices,
             max_slices=count,
             allowance_bits_per_s=self.pacer.allowance,
             summary=replace(self._replica.summary, fingerprint=None).to_wire(),
