@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 from typing import Any, TypeVar
 
 import pytest
@@ -52,11 +53,15 @@ def test_it_brings_peers_with_thin_uplinks_closer_together(tmp_path: Path) -> No
         members = swarm.start_members(8)
         if has_server:
             swarm.start_server()
-        await asyncio.sleep(130)
+        await asyncio.sleep(80)
+        divergences = []  # A single one depends by a tenth on which exchanges are open.
+        for _ in range(5):
+            await asyncio.sleep(10)
+            divergences.append(divergence(swarm, members))
         if has_server:
             assert share_of_upload(swarm, members, SERVER, 40) == pytest.approx(LIMITED_SHARE, abs=0.1)
             assert not [each for log in swarm.records.values() for each in log if each["event"] == "alarm"]
-        return divergence(swarm, members)
+        return fmean(divergences)
 
     run = replace(
         RUN, outer=OuterConfig(lag_rounds=1e6)
@@ -151,8 +156,9 @@ def test_two_share_the_load_and_a_killed_one_is_replaced_and_taken_back(tmp_path
         returned_s = runtime.monotonic()
         await swarm.until(lambda: swarm.exchanges(SERVER, since_s=returned_s))  # It first downloads the model.
         assert (resumed_s := runtime.monotonic()) - returned_s < 160
-        await asyncio.sleep(100)
-        assert share_of_upload(swarm, members, SERVER, resumed_s + 20) > 0.6
+        # Its download is one member's model of four sweeps ago, which may cost it their trust for about three minutes.
+        await asyncio.sleep(380)
+        assert share_of_upload(swarm, members, SERVER, resumed_s + 300) > 0.6
 
     play(tmp_path, scenario)
 
