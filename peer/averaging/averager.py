@@ -310,8 +310,7 @@ class Averager:
         exchange.is_relayed = is_relayed
         free = self._open.slices_for(exchange.partner)
         quota = self._open.slice_quota(exchange.partner, [each for each in self._open if each is not exchange])
-        max_offer = self.pacer.max_offer(len(free), self._rtt_s, exchange.is_auxiliary)
-        if not (count := min(1 + self.pacer.affordable_slices, max_offer, quota)):
+        if not (count := min(1 + self.pacer.affordable_slices, self.pacer.max_offer(len(free), self._rtt_s), quota)):
             exchange.declined = BUSY
             return None
         if self._replica.status.is_done:

@@ -52,9 +52,6 @@ OFFERS_PER_INTERVAL = 4
 OFFER_ROUND_TRIPS = 4
 """While all slices are free, an offer may spend the allowance of one interval, or of this many round trips."""
 
-AUXILIARY_OFFER_RATIO = 2.5
-"""Ratio of what a slice costs a member with a neighbor to what it costs with an auxiliary peer."""
-
 CHEAP_BITS_PER_S = 2e6
 """A rate that a peer spends even if the forecast, which is only an estimate, promises little for it."""
 
@@ -237,16 +234,14 @@ class Pacer:
         is_due = self._now_s >= self._next_offer_s and self._balance_bytes >= self._min_bytes
         return self.affordable_slices if is_due else 0
 
-    def max_offer(self, free_slices: int, rtt_s: float = 0.0, is_auxiliary: bool = False) -> int:
+    def max_offer(self, free_slices: int, rtt_s: float = 0.0) -> int:
         """Return the maximum number of slices in an offer, however many tokens have accumulated.
 
         The two sides of an exchange send in turns, so only several concurrent exchanges keep an uplink busy. Offers
-        therefore shrink as the free slices run out. Those to an auxiliary peer are larger, as it sends most bits.
+        therefore shrink as the free slices run out.
         """
         period_s = max(self._interval_s, OFFER_ROUND_TRIPS * rtt_s)
         count = self._bytes_in(period_s) / self._slice_bytes * free_slices / self.slices
-        if is_auxiliary:
-            count *= AUXILIARY_OFFER_RATIO
         if self._useful_slice_s:
             count = min(count, self._interval_s / self._useful_slice_s)
         return min(free_slices, max(self.min_slices, math.ceil(count)))
