@@ -115,7 +115,7 @@ def _swarm_rows(comparisons: Sequence[Result]) -> list[dict[str, Any]]:
     ends = {row["label"]: (row["seconds_simulated"], row["heldout_average"]) for row in runs}
     baselines = [end for label, end in ends.items() if label.startswith("alone")]
     swarms: dict[str, dict[str, Any]] = defaultdict(dict)
-    for row in sorted(runs, key=lambda row: row["peers"]):
+    for row in sorted(runs, key=lambda row: (row["peers"], row["label"].partition(", ")[0])):
         swarm, _, method = row["label"].partition(", ")
         swarms[swarm][method] = interpolate_speedup(*ends[row["label"]], baselines)
         if method == "peerloom":
