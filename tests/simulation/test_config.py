@@ -96,8 +96,8 @@ def test_relative_paths_are_resolved_against_the_base(tmp_path: Path) -> None:
 
 def test_runs_with_different_steps_can_share_their_links(tmp_path: Path) -> None:
     (tmp_path / "l.toml").write_text("step_s = 3\npeers = [{}, { speed = 0.5 }]")
-    for table, steps_s in [({"links": "l.toml"}, [4, 8]), ({"links": {"peers": [{"speed": 2}]}}, [2, 2]), ({}, [4, 4])]:
-        assert [each.step_s for each in make(tmp_path, peers=2, step_s=4, **table).load_links().peers] == steps_s
+    for links, steps_s in [("l.toml", [4, 8]), ({"peers": [{"speed": 2}]}, [2, 2]), (None, [4, 4])]:
+        assert [each.step_s for each in make(tmp_path, peers=2, step_s=4, links=links).load_links().peers] == steps_s
 
 
 def test_there_are_ten_measurements_but_at_most_one_per_round() -> None:
