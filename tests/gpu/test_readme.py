@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from docs import figures
 from tests.lm.local_training import tiny
 from tests.support import fork_server
 from tests.support.fork_server import PEER
@@ -36,7 +37,8 @@ MENTIONED = {
 
 def test_no_command_is_forgotten() -> None:
     assert {heading for heading, text in SECTIONS.items() if any(steps(text))} == TESTED_SECTIONS
-    assert set(re.findall(r"`(peer [^`]+)`", README)) <= {*MENTIONED, *(each.command for each in section("Try it"))}
+    prose = figures.BLOCK.sub("", README)  # A figure is generated from the output of the command that it names.
+    assert set(re.findall(r"`(peer [^`]+)`", prose)) <= {*MENTIONED, *(each.command for each in section("Try it"))}
 
 
 def section(heading: str) -> list[Step]:
