@@ -27,7 +27,7 @@ from peer.net.records.token_count import MAX_GROWTH, MIN_ROUNDS, MIN_WORK_WEIGHT
 from peer.replica.outer_rule import OUTER_STEPS_PER_LAG
 from peer.replica.outer_step import local_update_norm, outer_step
 from peer.replica.replica import Replica, RoundStats, WeightDelta
-from peer.replica.state import State
+from peer.replica.state import State, copy_tensors
 from peer.run.definition import Run
 from peer.system import runtime
 
@@ -40,6 +40,13 @@ overshooting grows with the weight.
 
 SWEEPS_PER_WEIGHT = 3.0
 """Number of sweeps that an auxiliary peer has to complete during one of a member, for each member that it weighs."""
+
+WARMUP_SWEEPS = 2.0
+"""Number of sweeps for which it only follows the members after it has loaded a state.
+
+That state is old, and has the noise of a single member, which a heavy peer would pass on to the swarm. The deltas that
+correct it are no steady movement, so a momentum that continued them would overshoot.
+"""
 
 LAG_SHARE = 1 / 3
 """The lag of its momentum as a fraction of the members' lag. It is mixed faster, so it can follow a turn sooner."""
@@ -109,6 +116,7 @@ class AuxiliaryReplica(Replica):
         self._frozen: list[Projection] = []
         self._outer_s = 0.0  # time of the last outer step
         self._has_new_delta = False
+        self._applied_sweeps = 0.0  # since the last state was loaded
         self._earned_rounds = 0.0  # by which the deltas so far allow the round to advance
         self._followed_s = 0.0  # Unix time at which a member was last on this model
         self._size = sum(each.numel() for each in state.weights.values())
@@ -144,7 +152,9 @@ class AuxiliaryReplica(Replica):
             weights = [math.sqrt(each) for each in plausible_speeds(median_low(claims), claims)]
             total = peers * len(claims) / len(sample) * fmean(weights)
             member_sweep_s = median_low([each.claims.sweep_s for each in sample if each.claims.sweep_s] or [0.0])
-            self._work_weight = auxiliary_weight(total, max(weights), member_sweep_s / self.sweep_s)
+            weight = auxiliary_weight(total, max(weights), member_sweep_s / self.sweep_s)
+            # After the warm-up, each sweep adds one member to a running mean.
+            self._work_weight = bound_weight(min(weight, max(weights) * (self._applied_sweeps - WARMUP_SWEEPS)))
             self._max_partner_weight = max(weights)
 
     @property
@@ -212,8 +222,18 @@ class AuxiliaryReplica(Replica):
         """Add `delta`, scaled by `factor`, to the weights."""
         super().add_delta(delta, factor)
         self._has_new_delta = True
-        earned = LAGS_PER_SWEEP * (self.limits.max_lag + 1) * delta.numel / self._size
+        sweeps = delta.numel / self._size
+        if self._applied_sweeps < WARMUP_SWEEPS <= self._applied_sweeps + sweeps:
+            copy_tensors(self.state.anchor, self.state.weights)  # The momentum starts from rest.
+        self._applied_sweeps += sweeps
+        earned = LAGS_PER_SWEEP * (self.limits.max_lag + 1) * sweeps
         self._earned_rounds = min(1.0, self._earned_rounds + earned)
+
+    def load_state(self, state: State) -> None:
+        """Copy a state, and warm up from it. See `Replica.load_state`."""
+        super().load_state(state)
+        self._applied_sweeps = 0.0
+        self._work_weight = MIN_WORK_WEIGHT
 
     def follow_momentum(self, lag_s: float) -> None:
         """Take an outer step if one is due, given the members' lag. The weights rest while no deltas arrive."""

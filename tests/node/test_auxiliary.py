@@ -156,9 +156,11 @@ def test_two_share_the_load_and_a_killed_one_is_replaced_and_taken_back(tmp_path
         returned_s = runtime.monotonic()
         await swarm.until(lambda: swarm.exchanges(SERVER, since_s=returned_s))  # It first downloads the model.
         assert (resumed_s := runtime.monotonic()) - returned_s < 160
-        # Its download is one member's model of four sweeps ago, which may cost it their trust for about three minutes.
-        await asyncio.sleep(380)
-        assert share_of_upload(swarm, members, SERVER, resumed_s + 300) > 0.6
+        await asyncio.sleep(100)
+        assert share_of_upload(swarm, members, SERVER, resumed_s + 20) > 0.6
+        # Its download was one member's model of four sweeps ago, and must not have pulled the swarm there.
+        errors = torch.stack([swarm.weights(each) for each in (SERVER, *members)]) - 1
+        assert errors[0].norm() < errors[1:].flatten(1).norm(dim=1).mean()
 
     play(tmp_path, scenario)
 
