@@ -6,7 +6,8 @@ padded by sleeping, as if each peer had its own GPU. The baseline is the fastest
 time. Requires Linux and root. Exits with 1 if the two speed-ups differ by more than 20 %.
 
 The "thin" swarm is not simulated. It runs by gossip, and once more with half of the upload. Exits with 1 unless the
-idle upload gains a fifth. With --auxiliary, it also runs with an auxiliary peer, and with one that is killed halfway.
+idle upload gains a fifth over that run, or over the daemons of --baseline. With --auxiliary, it also runs with an
+auxiliary peer, and with one that is killed halfway.
 """
 
 from __future__ import annotations
@@ -96,6 +97,7 @@ def main() -> None:
     parser.add_argument("--data", metavar="PATH", help="training text (default: the bundled novel)")
     parser.add_argument("--swarm", choices=SWARMS, default=SWARMS[0], help="the eight peers (default: %(default)s)")
     parser.add_argument("--auxiliary", action="store_true", help="add the runs of the thin swarm that have one")
+    parser.add_argument("--baseline", type=Path, metavar="FOLDER", help="add a thin swarm of another checkout")
     run_benchmark(parser, measure)
 
 
@@ -121,6 +123,9 @@ def measure(options: Namespace, folder: Path) -> Report:
             ("thin-half", "gossip with --share 0.5", partial(train_daemons, options=["--share=0.5"])),
             ("thin", "gossip", partial(train_daemons)),
         ]
+        if options.baseline:
+            train = partial(train_daemons, checkout=options.baseline.resolve())
+            variants.insert(0, ("thin-baseline", "gossip of the baseline", train))
         if options.auxiliary:
             variants += [
                 ("thin-auxiliary", "with an auxiliary peer", partial(train_daemons, auxiliary_share=1.0)),
@@ -129,9 +134,10 @@ def measure(options: Namespace, folder: Path) -> Report:
         rows = [run_once("thin", name, train) | {"run": label} for name, label, train in variants]
         for row in (*alone, *rows):
             row["speedup"] = speedup(row["loss"], [each["loss"] for each in alone])
-        has_gained = rows[1]["speedup"] >= MIN_GAIN * rows[0]["speedup"]
-        failures = [] if has_gained else ["the idle upload gains less than a fifth"]
-        return Report(describe(experiments["thin"], rows[0]["parameters"]), COLUMNS, [*alone, *rows], failures=failures)
+        gain = next(row for row in rows if row["run"] == "gossip")["speedup"] / rows[0]["speedup"]
+        notes = [f"the idle upload gains {gain - 1:.0%} over {rows[0]['run']}"]
+        failures = [] if gain >= MIN_GAIN else ["that is less than a fifth"]
+        return Report(describe(experiments["thin"], rows[0]["parameters"]), COLUMNS, [*alone, *rows], notes, failures)
     real = run_once(options.swarm, options.swarm, train_daemons)
     alone = [run_once(f"alone, {times} × the time", f"alone-{times}", train_daemons) for times in TIMES]
     simulated = run_once(options.swarm, f"{options.swarm}-simulated", lambda experiment, _: simulate(experiment))
@@ -158,13 +164,17 @@ def speedup(loss: float, baselines: list[float]) -> float:
 
 
 def train_daemons(
-    experiment: Experiment, folder: Path, auxiliary_share: float = 0.0, options: Sequence[str] = ()
+    experiment: Experiment,
+    folder: Path,
+    auxiliary_share: float = 0.0,
+    options: Sequence[str] = (),
+    checkout: Path = ROOT,
 ) -> dict[str, Any]:
     """Run an experiment with real daemons, and return its row. The loss is that of the worst peer.
 
     A daemon that trains alone has no network delays to experience, so its steps are counted instead of padded. An
     auxiliary peer takes the place of the bootstrap node, and is killed after the fraction `auxiliary_share` of the run.
-    `options` are passed to each `peer join`.
+    `options` are passed to each `peer join`, which runs the code of `checkout`.
     """
     log(f"{experiment.label}: daemons")
     links = experiment.load_links().peers
@@ -183,7 +193,8 @@ def train_daemons(
             home = Home(folder / f"peer-{host}")
             home.path.mkdir(mode=0o700, exist_ok=True)
             save_ports(home.path, 0, DHT_PORT)
-            program = (sys.executable, __file__, "padded", str(link.step_s if len(links) > 1 else 0.0))
+            script = checkout / "benchmarks" / "home_swarm.py"
+            program = (sys.executable, str(script), "padded", str(link.step_s if len(links) > 1 else 0.0))
             data = ["--data", experiment.run.data.corpus[0]] if auxiliary_share else []
             swarm.start_peer(host, [*swarm.join_command(host, home, program), *data, *options])
         swarm.wait_for_rounds(1, TIMEOUT_S)
