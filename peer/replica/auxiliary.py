@@ -41,11 +41,11 @@ overshooting grows with the weight.
 SWEEPS_PER_WEIGHT = 3.0
 """Number of sweeps that an auxiliary peer has to complete during one of a member, for each member that it weighs."""
 
-WARMUP_SWEEPS = 2.0
-"""Number of sweeps for which it only follows the members after it has loaded a state.
+CATCH_UP_SWEEPS, WARMUP_SWEEPS = 1.0, 2.0
+"""Numbers of sweeps after it has loaded a state, at which its momentum starts from rest, and its weight starts to grow.
 
 That state is old, and has the noise of a single member, which a heavy peer would pass on to the swarm. The deltas that
-correct it are no steady movement, so a momentum that continued them would overshoot.
+bring it up to date are no steady movement, so a momentum that continued them would overshoot.
 """
 
 LAG_SHARE = 1 / 3
@@ -223,8 +223,8 @@ class AuxiliaryReplica(Replica):
         super().add_delta(delta, factor)
         self._has_new_delta = True
         sweeps = delta.numel / self._size
-        if self._applied_sweeps < WARMUP_SWEEPS <= self._applied_sweeps + sweeps:
-            copy_tensors(self.state.anchor, self.state.weights)  # The momentum starts from rest.
+        if self._applied_sweeps < CATCH_UP_SWEEPS <= self._applied_sweeps + sweeps:
+            copy_tensors(self.state.anchor, self.state.weights)
         self._applied_sweeps += sweeps
         earned = LAGS_PER_SWEEP * (self.limits.max_lag + 1) * sweeps
         self._earned_rounds = min(1.0, self._earned_rounds + earned)
