@@ -168,10 +168,11 @@ def test_moved_files_do_not_invalidate_a_simulation(folder: Path) -> None:
 def test_peers_upload_the_requested_sweeps(sweeps: float) -> None:
     experiment = make_experiment("peerloom", 64, "modulo", peers=3, sweeps=sweeps)
     config = experiment.run.config | {"n_embd": 64}  # large enough for slices of similar sizes
-    run = replace(experiment.run, config=config, rounds=9, inner_steps=20)  # A delta holds its slices for a step.
+    # A delta holds its slices for a step, so both cases get ten steps per sweep.
+    run = replace(experiment.run, config=config, rounds=9, inner_steps=round(10 * sweeps / 9))
     with Simulation(replace(experiment, run=run), [CORPUS], CPU) as simulation:
         outcome = simulation.run(lambda _: None, stop=lambda: simulation.round == 8).outcome
-    assert outcome.sweeps == pytest.approx(8 / 9 * sweeps, rel=0.1)
+    assert 0.85 < outcome.sweeps / (8 / 9 * sweeps) <= 1  # Partners do not always have the same slices free.
 
 
 def test_the_forecast_counts_a_latecomer_from_the_end_of_its_download(tmp_path: Path) -> None:
