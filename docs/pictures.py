@@ -35,14 +35,15 @@ MODEL = {"n_layer": 2, "n_embd": 64, "n_head": 4}
 STEPS_S = {"anna": 0.1, "ben": 0.12, "cleo": 0.2, "dan": 0.3, "eve": 0.45}
 """Steps are padded with sleep, as if each peer had its own GPU."""
 
-BANNER_SCREEN = (1360, 800)
+BANNER_SCREEN = (1480, 800)
 BANNER_STYLE = """
     body { max-width: none; }
-    main { display: grid; grid-template-columns: 2fr 3fr; gap: 1rem; padding: 1rem; }
+    main { display: grid; grid-template-columns: 1fr 2fr; gap: 1rem; padding: 1rem; }
     main > :not(#curves, #peers), fieldset { display: none; }
     main > section { margin: 0; }
-    #curves svg { height: 12rem; }
+    #curves svg { height: 13rem; }
     td, th { white-space: nowrap; }
+    td:last-child { width: 40%; max-width: 0; overflow: hidden; text-overflow: ellipsis; }
     .hero { font-size: 3rem; }
 """
 """Puts two panels of the dashboard side by side, so that they fit on the README's first screen."""
