@@ -105,7 +105,9 @@ def speedup_chart(*comparisons: Result) -> Chart:
         for row in rows
     ]
     title = "How many machines a swarm is worth"
-    subtitle = f"Simulated with {rows[0]['model_bytes'] / 4000:.0f} thousand parameters; all methods get the same connections"
+    subtitle = (
+        f"Simulated with {rows[0]['model_bytes'] / 4000:.0f} thousand parameters; all methods get the same connections"
+    )
     return Chart(speedup_bars(title, subtitle, swarms), f"{title}, with peerloom and with DiLoCo")
 
 
