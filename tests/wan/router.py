@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import math
 import os
 import select
 import subprocess
@@ -26,6 +25,9 @@ from tests.wan.relay import Relay
 PAUSE_S = 0.0005
 """Sleep after each pass, so that packets are batched. This is also the maximum added delay."""
 
+MAX_WAIT_S = 0.1
+"""Time after which an idle router checks whether its parent is still alive."""
+
 BURST = 512
 """Maximum number of packets read from one device per pass."""
 
@@ -41,17 +43,17 @@ class Router:
         self._began_s = time.monotonic()
 
     def run(self, owner: int) -> None:
-        """Forward packets and run commands until stdin closes or the process of the descriptor `owner` exits."""
+        """Forward packets and run commands until stdin closes or the parent with the id `owner` exits."""
         relay = self._relay
         tuns = {host.tun: n for n, host in enumerate(self.hosts)}
-        descriptors = [owner, sys.stdin.fileno(), *tuns]
-        while True:
-            wait_s = None if relay.next_s == math.inf else max(0.0, relay.next_s - self._now_s())
+        descriptors = [sys.stdin.fileno(), *tuns]
+        while os.getppid() == owner:
+            wait_s = min(MAX_WAIT_S, max(0.0, relay.next_s - self._now_s()))
             ready, _, _ = select.select(descriptors, [], [], wait_s)  # µs timeout resolution; epoll has ms
             for descriptor in ready:
                 if descriptor in tuns:
                     self._take(tuns[descriptor], descriptor)
-                elif descriptor == owner or not (order := sys.stdin.readline()):
+                elif not (order := sys.stdin.readline()):
                     return
                 else:
                     _respond(self._execute(*json.loads(order)))
@@ -81,7 +83,7 @@ class Router:
 
 def main() -> None:
     """Create the hosts, print their addresses, and forward packets."""
-    owner = os.pidfd_open(os.getppid())
+    owner = os.getppid()
     values = json.loads(sys.stdin.readline())
     lines = Lines(tuple(Line(**line) for line in values.pop("hosts")), **values)
     try:
