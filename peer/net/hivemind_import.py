@@ -79,11 +79,30 @@ class _Importer(SourceFileLoader):
                 namespace["asyncio"] = _asyncio_with_new_sessions()
                 # `importlib.resources.path` emits a warning in Python 3.11 and 3.12.
                 namespace["path"] = lambda package, name: nullcontext(Path(package.__path__[0], name))
+            case ".p2p.p2p_daemon_bindings.control":
+                super().exec_module(module)
+                namespace["asyncio"] = SimpleNamespace(**vars(asyncio) | {"Future": _PendingCall})
             case ".dht.traverse":
                 super().exec_module(module)
                 namespace["asyncio"] = _asyncio_with_disposable_tasks()
             case _:
                 super().exec_module(module)
+
+
+class _PendingCall(asyncio.Future[Any]):
+    """A future that ignores a response once its call has ended.
+
+    hivemind reads all of p2pd's messages in one task. If a response arrives in the same iteration of the event loop in
+    which its call is cancelled, an ordinary future would raise in that task, and the node would never hear again.
+    """
+
+    def set_result(self, result: Any, /) -> None:
+        if not self.done():
+            super().set_result(result)
+
+    def set_exception(self, exception: type | BaseException, /) -> None:
+        if not self.done():
+            super().set_exception(exception)
 
 
 def _asyncio_with_new_sessions() -> SimpleNamespace:

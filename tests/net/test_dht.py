@@ -25,12 +25,13 @@ import pytest
 from peer.net import dht as dht_module
 from peer.net import hivemind_node
 from peer.net.addresses import parse_multiaddr
-from peer.net.base import BootstrapFailure, Member
+from peer.net.base import BootstrapFailure, Member, cancel_tasks
 from peer.net.dht import KNOWN_FILE, Dht, read_known, sign_record
 from peer.net.dht_keys import KEYS_PER_READ, MAX_PER_KEY, key_of
 from peer.net.hivemind_import import import_hivemind
 from peer.net.hivemind_node import HivemindNode, limit_storage
 from peer.net.identity import Identity
+from peer.net.wire.peer_pb2 import CheckInRequest
 from tests.net.discovery import ME, OTHER, StartNode, find_each_other, local, record, wait_for_records, wait_until
 from tests.support.markdown import section
 
@@ -413,6 +414,23 @@ async def test_a_killed_p2pd_is_replaced_by_one_with_the_same_address(start: Sta
     renewed = replace(member, expires_s=member.expires_s + 1)
     assert await b.publish(sign_record(renewed, ME))
     await wait_for_records([a, b, c], renewed)
+
+
+async def test_an_answer_that_arrives_together_with_its_timeout_does_not_deafen_a_node(start: StartNode) -> None:
+    """After a process has been suspended or starved, its event loop sees both at once."""
+    other = await start("a")
+    node = node_of(await start("b", bootstraps=local(other)))
+    key = node_of(other).key
+    waiting = node._p2p._client.control._pending_calls
+    late = asyncio.create_task(node.check_in(key, CheckInRequest(), 60.0))
+    await asyncio.sleep(0)
+    call_id = next(reversed(waiting))
+    # The call has been cancelled, but its task has not yet had a turn to withdraw it.
+    waiting[call_id] = type(waiting[call_id])()
+    waiting[call_id].cancel()
+    for _ in range(2):  # The first answer may overtake the late one.
+        assert await node.check_in(key, CheckInRequest(), 10.0) is not None
+    await cancel_tasks([late])
 
 
 async def test_a_hung_p2pd_is_replaced(start: StartNode, monkeypatch: pytest.MonkeyPatch) -> None:
