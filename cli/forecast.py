@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from peer.errors import ConfigError
 from peer.lm.daemon.config import MODEL, Config
-from peer.lm.machines import MachineGroup, online_share, parse_group
+from peer.lm.machines import DAY_S, MachineGroup, online_share, parse_group
 from peer.system.progress import loading_torch
 from peer.system.units import counted, duration, quantity
 
@@ -17,8 +18,6 @@ from .help import Command, examples, model_option, option, settings
 if TYPE_CHECKING:
     from peer.lm.model_choice import Choice, Option
     from peer.lm.planning import Plan
-
-DAY_S = 86_400.0
 
 HOME_SWARM = (
     "1xrtx4090@10Mbit",
@@ -61,7 +60,8 @@ def command(machines: tuple[str, ...], shifts: bool, **flags: Any) -> None:
     default is twenty mixed GPUs on home connections, for one day. The forecast does not cover fine-tuning.
     """
     config = Config.load(flags)
-    groups = [parse_group(each) for each in machines or HOME_SWARM]  # Report a mistake before torch is loaded.
+    # Report a mistake before torch is loaded.
+    groups = [parse_group(each).within(config.duration or DAY_S) for each in machines or HOME_SWARM]
     with loading_torch():
         from peer.lm.manifest import Manifest
         from peer.lm.model_choice import PRESETS, Preset, choose_model
@@ -70,11 +70,14 @@ def command(machines: tuple[str, ...], shifts: bool, **flags: Any) -> None:
     rows = [("machines", " ".join(machines) or f"an example, since none were given: {' '.join(HOME_SWARM)}")]
     if flags["model"] or flags["run"] or flags["tokens"]:
         run = Manifest.choose(config.run, config.model)
-        online = online_share(groups, shifts)
+        members = list(filter(Preset.load(run.model).fits, groups)) if run.model in PRESETS else groups
+        if not members:
+            raise ConfigError(f"{run.model} fits on none of these GPUs; give only --duration to see which presets do")
+        online = online_share(members, shifts)
         if config.tokens or config.duration:
             run = run.with_length(config.tokens, None, config.duration and online * config.duration)
-        plan = plan_run(run, groups, shifts)
-        rows += _describe_plan(run.model, plan)
+        plan = plan_run(run, members, shifts)
+        rows += _describe_plan(run.model, plan, groups)
         if run.model in PRESETS:
             groups = [each.measured_with(Preset.load(run.model).size.parameters) for each in groups]
             rows += _describe_choice(choose_model(groups, plan.seconds / online, shifts), groups)
@@ -83,18 +86,20 @@ def command(machines: tuple[str, ...], shifts: bool, **flags: Any) -> None:
         choice = choose_model(groups, config.duration or DAY_S, shifts)
         run = choice.best.preset.run.with_length(None, None, choice.best.online_s)
         rows += _describe_choice(choice, groups)
-        rows += _describe_plan(run.model, plan_run(run, list(filter(choice.best.preset.fits, groups)), shifts))
+        rows += _describe_plan(run.model, plan_run(run, list(filter(choice.best.preset.fits, groups)), shifts), groups)
     for label, text in rows:
         click.echo(f"{label:<9} {text}")
 
 
-def _describe_plan(model: str, plan: Plan) -> Rows:
+def _describe_plan(model: str, plan: Plan, groups: Sequence[MachineGroup]) -> Rows:
     limit = "its token budget" if plan.is_token_limited else "its last round"
+    unfit = sum(each.count for each in groups) - plan.peers
     return [
+        *([("left out", f"{counted(unfit, 'machine')} with too little GPU memory for {model}")] if unfit else []),
         ("speed", f"{counted(plan.peers, 'peer')} with {plan.max_speedup:.1f} times the speed of the fastest"),
         ("length", f"{duration(plan.seconds)} for {quantity(plan.tokens)} tokens of {model}, until {limit}"),
         ("sweeps", f"each peer can exchange the whole model {_span(plan.sweeps, ',.0f')} times"),
-        ("forecast", f"with {model} on every machine, {plan.forecast}"),
+        ("forecast", f"with {model}, {plan.forecast}"),
         *(("", each) for each in plan.advice),
     ]
 
@@ -108,7 +113,9 @@ def _describe_choice(choice: Choice, groups: Sequence[MachineGroup]) -> Rows:
     table = [heading, *map(_cells, choice.options)]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     lines = ["  ".join(map(str.ljust, cells, widths)).rstrip() for cells in table]
-    lines.append(f"worth: in units of the best machine with its own best preset (for this duration, {alone_model})")
+    is_part_time = any(each.online < 1 for each in groups)
+    own = "hours and best preset" if is_part_time else "best preset"
+    lines.append(f"worth: in units of the best machine with its own {own} (for this duration, {alone_model})")
     lines.append(f"ranges: by {' and by '.join(law.name for law in LAWS)}")
     if any(each.is_extrapolated for each in choice.options):
         lines.append("* extrapolated beyond the runs to which the laws were fitted")
@@ -119,6 +126,8 @@ def _describe_choice(choice: Choice, groups: Sequence[MachineGroup]) -> Rows:
         rows.append(("choice", f"{reason}train on the best machine alone: {_command(choice.alone)}"))
     else:
         rows.append(("choice", f"the lowest loss is expected from: {_command(best)}"))
+    if is_part_time:
+        rows.append(("", "there, --duration counts only the time in which somebody trains"))
     if published := choice.better_published:
         rows.append(("", f"{published} is probably better, since it was trained for far longer;"))
         rows.append(("", f"to fine-tune it: peer join --init hf:{published}-Instruct --data FILE --lora 16"))

@@ -43,6 +43,8 @@ GPUS = {
 }
 """The speeds are fractions of the data sheets' peak rates, and have not been measured."""
 
+DAY_S = 86_400.0
+
 FLOPS_PER_PARAMETER = 7
 """Operations per parameter and token: six in the matrix products, and about one in the attention."""
 
@@ -78,6 +80,10 @@ class MachineGroup:
         guess = min(1e12 * self.tflops / (FLOPS_PER_PARAMETER * parameters), tokens_per_step / MIN_STEP_S)
         return self.tokens_per_s or guess
 
+    def within(self, seconds: float) -> MachineGroup:
+        """Return the group as it trains in a run of this calendar time. A run of less than a day gets a day's hours."""
+        return replace(self, online=min(1.0, self.online * max(1.0, DAY_S / seconds)))
+
     def measured_with(self, parameters: float) -> MachineGroup:
         """Return a group whose speed follows the model's size, given the size with which it has been measured."""
         tflops = self.tflops or self.tokens_per_s * FLOPS_PER_PARAMETER * parameters / 1e12
@@ -101,7 +107,7 @@ def parse_group(text: str) -> MachineGroup:
     if match is None or not 0 < (hours := float(match[4] or 24)) <= 24:
         raise ConfigError(
             f"'{text}' does not describe machines; write [COUNTx]GPU@UPLOAD with a COUNT from 1 to 999999, "
-            "such as 4xrtx3090@20Mbit, and optionally the hours per day, such as 4xrtx3090@20Mbit:8h"
+            "such as 4xrtx3090@20Mbit, and optionally up to 24 hours per day, such as 4xrtx3090@20Mbit:8h"
         )
     group = MachineGroup(int(match[1] or 1), parse_rate(match[3]), online=hours / 24)
     name = match[2]

@@ -29,7 +29,7 @@ from peer.replica.state import shapes_of
 from peer.run.forecast import Machine, estimate_speedup
 
 PRESETS = ("gpt-10m", "gpt-125m", "gpt-350m", "gpt-720m")
-"""The presets that share a recipe, a tokenizer and a corpus, so that their losses can be compared."""
+"""The presets that share a recipe and a tokenizer. Their losses are predicted as if they also shared a corpus."""
 
 PUBLISHED = {
     "HuggingFaceTB/SmolLM2-135M": (ModelSize(135e6, 28e6), 2e12),
@@ -179,7 +179,7 @@ def _options(
             preset=preset,
             peers=sum(each.count for each in members),
             online_s=seconds * online_share(members, in_shifts),
-            tokens=seconds * sum(each.count * each.online * preset.machine(each).speed for each in members),
+            tokens=seconds * sum(part.share * each.count * each.speed for part in parts for each in part.machines),
             sweeps=(min(sweeps), max(sweeps)),
             losses=losses,
             worth=tuple(_seconds_alone(rivals, law, loss) / seconds for law, loss in zip(LAWS, losses, strict=True)),

@@ -11,7 +11,7 @@ from peer.averaging.delta import SlicedModel
 from peer.averaging.matchmaker import LIMITED_SHARE
 from peer.averaging.pacing import SERVER_BITS_PER_S, BandwidthBudget
 from peer.errors import ConfigError
-from peer.lm.machines import MachineGroup, online_share
+from peer.lm.machines import DAY_S, MachineGroup, online_share
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.replica.state import shapes_of
@@ -32,24 +32,30 @@ class AuxiliaryPlan:
         speedup: The speed-up of the swarm with it.
         is_useful: Whether that is more than `MIN_AUXILIARY_GAIN` times the speed-up without it.
         received_bits_per_s: What the members upload to it. It sends four times as much, with as many weights.
+        online: The fraction of each day during which any member trains.
+        keeps_model: Whether the model has to pass from one shift to the next, because no member stays throughout.
     """
 
     speedup: float
     is_useful: bool
     received_bits_per_s: float
+    online: float
+    keeps_model: bool
 
     def __str__(self) -> str:
-        if not self.is_useful:
+        if not (self.is_useful or self.keeps_model):
             return "an auxiliary peer would add almost nothing, because the members already mix fast enough"
         sent_bits_per_s = ONE_BIT_RATIO * self.received_bits_per_s
-        daily_bytes = (sent_bits_per_s + self.received_bits_per_s) / 8 * 86_400
+        daily_bytes = (sent_bits_per_s + self.received_bits_per_s) / 8 * self.online * DAY_S
         cores = math.ceil(self.received_bits_per_s / WEIGHTS_PER_CORE_S)
         limit = "; raise its --max-upload, or appoint several" if sent_bits_per_s > SERVER_BITS_PER_S else ""
-        return (
-            f"an auxiliary peer (peer run appoint) would raise that to {self.speedup:.1f}, on a server with "
-            f"{counted(cores, 'core')}, {rate(sent_bits_per_s)} of upload and {size(round(daily_bytes))} of "
-            f"traffic per day{limit}"
+        speed = (
+            f"would raise the worth to {self.speedup:.1f}, on a server with {counted(cores, 'core')}, "
+            f"{rate(sent_bits_per_s)} of upload and {size(round(daily_bytes))} of traffic per day{limit}"
         )
+        handover = "is needed to keep the model between shifts, or else work is lost"
+        gains = [handover] * self.keeps_model + [speed] * self.is_useful
+        return f"an auxiliary peer (peer run appoint) {'; it also '.join(gains)}"
 
 
 @dataclass(frozen=True)
@@ -63,6 +69,7 @@ class Plan:
         max_speedup: The total speed in units of the fastest machine.
         sweeps: The lowest and the highest number of times that a peer exchanges the whole model.
         is_token_limited: Whether the run ends at its token budget, rather than at its last round.
+        does_fastest_stay: Whether the fastest machine trains whenever the run proceeds.
     """
 
     seconds: float
@@ -71,6 +78,7 @@ class Plan:
     max_speedup: float
     sweeps: tuple[float, float]
     is_token_limited: bool
+    does_fastest_stay: bool
     forecast: Forecast
     auxiliary: AuxiliaryPlan
 
@@ -82,7 +90,9 @@ class Plan:
         advice = ["a run that lasts twice as long helps as much as twice the upload"]
         if self.is_token_limited:
             advice = ["twice the tokens help as much as twice the upload; more peers shorten the run"]
-        if self.forecast.speedup < 1:
+        if not self.does_fastest_stay:
+            advice.insert(0, "here, the fastest machine is assumed to stay on for the whole run, beyond its own hours")
+        elif self.forecast.speedup < 1:
             advice.append("the fastest machine would do better alone, unless the run has a longer --duration")
         return [*advice, str(self.auxiliary)]
 
@@ -122,7 +132,13 @@ def plan_run(run: Manifest, groups: Sequence[MachineGroup], in_shifts: bool = Fa
     speedup = estimate_speedup(with_auxiliary(machines, min_sweep_s), seconds)
     sweep_bits = 8 * model.slice_bytes * model.count
     thin_bits_per_s = sum(each.count * sweep_bits / each.sweep_s for each in machines if each.sweep_s > min_sweep_s)
-    auxiliary = AuxiliaryPlan(speedup, speedup > MIN_AUXILIARY_GAIN * forecast.speedup, LIMITED_SHARE * thin_bits_per_s)
+    auxiliary = AuxiliaryPlan(
+        speedup=speedup,
+        is_useful=speedup > MIN_AUXILIARY_GAIN * forecast.speedup,
+        received_bits_per_s=LIMITED_SHARE * thin_bits_per_s,
+        online=online,
+        keeps_model=max(shares) < 1,
+    )
     return Plan(
         seconds=seconds,
         tokens=seconds * total_speed,
@@ -130,6 +146,7 @@ def plan_run(run: Manifest, groups: Sequence[MachineGroup], in_shifts: bool = Fa
         max_speedup=total_speed / max(speeds),
         sweeps=(min(sweeps), max(sweeps)),
         is_token_limited=seconds < max_s,
+        does_fastest_stay=(max(speeds), 1) in zip(speeds, shares, strict=True),
         forecast=forecast,
         auxiliary=auxiliary,
     )
@@ -143,4 +160,4 @@ def machine_of(group: MachineGroup, model: SlicedModel, tokens_per_step: int, on
     sweep_s = 8 * model.slice_bytes * model.count / BandwidthBudget().allowance(group.up_bits_per_s)
     speed = group.speed(sum(model.sizes.values()), tokens_per_step)
     machine = Machine(speed, sweep_s, group.count, tokens_per_step / speed)
-    return with_downloads(machine, group.online * 86_400) if group.online < online else machine
+    return with_downloads(machine, group.online * DAY_S) if group.online < online else machine

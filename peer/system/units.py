@@ -33,7 +33,7 @@ def parse_rate(text: str) -> float:
         raise ConfigError(f"'{text}' is not a rate; specify bit/s with a unit, such as 20Mbit or 800kbit")
     rate = float(match["number"]) * _POWERS[match["prefix"].lower()]
     if rate < LOWEST_RATE:
-        raise ConfigError(f"'{text}' is too low; use 32kbit or more, or omit it for no limit")
+        raise ConfigError(f"'{text}' is too low; use 32kbit or more")
     return rate
 
 

@@ -14,10 +14,11 @@ from click.testing import CliRunner
 
 from peer.cli import join
 from peer.cli.run import command
+from peer.errors import ConfigError
 from peer.events import TaskInfo
 from peer.lm.daemon.config import Config
 from peer.lm.daemon.plan import SETTLED_STEPS, ProgressReporter
-from peer.lm.machines import parse_group
+from peer.lm.machines import DAY_S, parse_group
 from peer.lm.manifest import Manifest
 from peer.lm.model_choice import Choice, choose_model
 from peer.lm.scaling_laws import CHINCHILLA, LAWS, MARIN, ModelSize, ScalingLaw
@@ -26,7 +27,6 @@ from peer.optimizer import Progress
 from peer.run.forecast import DOWNLOAD_SWEEPS
 
 ROOT = Path(__file__).parents[2]
-DAY_S = 86_400.0
 
 
 def choose(days: float, *groups: str) -> Choice:
@@ -90,8 +90,8 @@ def test_machines_in_shifts_equal_fewer_machines_that_stay_longer_but_for_their_
 ) -> None:
     found = choose_model([parse_group(shifts.format("rtx3090@20Mbit"))], DAY_S, in_shifts=True).best
     expected = choose(1, together.format("rtx3090@20Mbit")).best
-    assert (found.online_s, found.tokens) == pytest.approx((expected.online_s, expected.tokens))
     training_share = found.sweeps[0] / (found.sweeps[0] + DOWNLOAD_SWEEPS)
+    assert (found.online_s, found.tokens) == pytest.approx((expected.online_s, training_share * expected.tokens))
     law, size = LAWS[0], found.preset.size
     ratio = law.tokens_for(size, found.losses[0]) / law.tokens_for(size, expected.losses[0])
     assert 1 - ratio == pytest.approx(1 - training_share, rel=0.2)
@@ -114,6 +114,32 @@ def test_members_who_come_in_the_evening_count_for_less_than_those_who_stay() ->
 def test_a_gpu_that_is_too_small_for_a_preset_is_left_out() -> None:
     peers = {each.preset.run.model: each.peers for each in choose(7, "2xrtx4070@40Mbit", "6xrtx4060@10Mbit").options}
     assert (peers["gpt-350m"], peers["gpt-720m"]) == (8, 2)  # as in the table of docs/models.md
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model", ["", "--model gpt-720m"])
+def test_the_machines_that_cannot_take_part_are_counted(model: str) -> None:
+    output = forecast(f"{model} --duration 14d 3xrtx5090@20Mbit 5xrtx5060@20Mbit")
+    assert "5 machines with too little GPU memory" in output and "3 peers" in output
+
+
+@pytest.mark.slow
+def test_a_model_that_fits_on_no_machine_gets_no_forecast() -> None:
+    with pytest.raises(ConfigError, match="fits on none"):
+        forecast("--model gpt-720m 5xrtx4060@20Mbit")
+
+
+@pytest.mark.slow
+def test_one_evening_is_not_shortened_by_the_hours_per_day() -> None:
+    evening, always = (forecast(f"--duration 4h 5xrtx4070@20Mbit{each}").splitlines() for each in (":4h", ""))
+    assert evening[1:] == always[1:]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("machines", ["rtx5090@20Mbit:2h 3xrtx3060@20Mbit", "--shifts 3xrtx4070@20Mbit:8h"])
+def test_a_swarm_that_is_recommended_is_not_also_advised_against(machines: str) -> None:
+    output = forecast(f"--duration 7d {machines}")
+    assert "lowest loss" in output and "alone" not in output
 
 
 @pytest.mark.slow

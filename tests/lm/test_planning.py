@@ -15,6 +15,7 @@ from peer.lm import planning
 from peer.lm.machines import parse_group
 from peer.lm.manifest import Manifest
 from peer.run.forecast import Forecast, Machine, estimate_speedup
+from peer.system.units import size
 
 MACHINES = st.lists(st.builds(Machine, st.floats(1e-3, 1e6), st.floats(1e-3, 1e6), st.integers(1, 400)), min_size=1)
 RUN = Manifest.preset("gpt-125m")
@@ -108,3 +109,14 @@ def test_an_auxiliary_peer_helps_thin_uplinks_but_not_a_swarm_that_has_fiber() -
     assert thin.auxiliary.speedup > 1.2 * thin.forecast.speedup and "of traffic per day" in thin.advice[-1]
     assert 0.5 * 32 * 8e6 < thin.auxiliary.received_bits_per_s < 32 * 8e6
     assert "almost nothing" in fiber.advice[-1]
+
+
+@pytest.mark.parametrize(("others", "is_needed"), [([], True), (["t4@1Gbit"], False)])
+def test_shifts_need_an_auxiliary_peer_unless_a_member_stays(others: list[str], is_needed: bool) -> None:
+    groups = list(map(parse_group, ["6xrtx4070@1Gbit:2h", *others]))
+    assert ("is needed" in planning.plan_run(RUN, groups, in_shifts=True).advice[-1]) == is_needed
+
+
+def test_a_server_has_traffic_only_while_its_members_train() -> None:
+    auxiliary = plan_run(RUN, ["30xrtx4070@5Mbit:4h"]).auxiliary
+    assert size(round((1 + 4) * auxiliary.received_bits_per_s / 8 * 4 * 3600)) in str(auxiliary)
