@@ -68,6 +68,10 @@ NEAR_CAPACITY = 0.9
 DELIVERY_SAMPLES = 6
 """Number of response times over which the highest rate of delivery is kept, as in BBR."""
 
+LOSS_LEAD = 1.05
+"""Factor by which the estimate may exceed that rate while packets are being lost. Heavy jitter looks like loss, so the
+estimate must still be able to grow."""
+
 FILTER_S, FILTER_REPORTS = 0.15, 3
 """A partner's vote is the lowest delay within this time or in these last reports, because noise only adds delay."""
 
@@ -180,10 +184,12 @@ class _Voter:
     Attributes:
         reports: The times and queueing delays of its recent reports.
         confirmed: The rate that its last report has supported.
+        lost_s: The last time that a message was a round trip later than the others, as when TCP resends a packet.
     """
 
     reports: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=16))
     confirmed: float = 0.0
+    lost_s: float = -math.inf
 
     @property
     def heard_s(self) -> float:
@@ -226,8 +232,8 @@ class RateController:
         e = (target − delay) / T        rate = estimate · exp(e)        d ln(estimate) / dt = e / 2T
 
     Pauses between transfers hide an estimate that is too high, so a queue also cuts it to what has recently been
-    delivered. Below the target, the estimate grows while frames wait for their turn, and ever faster while the queue
-    stays empty.
+    delivered. So does packet loss toward most partners, since a short queue overflows before it reaches the target.
+    Below the target, the estimate grows while frames wait for their turn, and ever faster while the queue stays empty.
 
     Args:
         max_bits_per_s: The user's upload limit.
@@ -298,6 +304,8 @@ class RateController:
         voter = self._voters.setdefault(partner, _Voter())
         voter.reports.append((now_s, queue_s))
         voter.confirmed = self._estimate * target_s / max(target_s, voter.queue_s)
+        if queue_s - voter.queue_s > max(rtt_s, WINDOW_TARGETS * target_s):
+            voter.lost_s = now_s
         known = [each for each in dict(self._voters).values() if now_s - each.heard_s < KNOWN_S]
         known.sort(key=lambda each: -each.heard_s)
         votes = [each.queue_s for each in known[:VOTERS] if now_s - each.heard_s < response_s]
@@ -316,6 +324,8 @@ class RateController:
         elif error < 0:
             decline = math.exp(max(error, -MAX_DECLINE) * elapsed_s / (2 * response_s))
             self._estimate = min(decline * self._estimate, self._delivery.bits_per_s)
+        if now_s - median_low(each.lost_s for each in known[:VOTERS]) < DELIVERY_SAMPLES * response_s:
+            self._estimate = min(self._estimate, LOSS_LEAD * self._delivery.bits_per_s)
         if self._is_slowed_down and is_clear and queue_s < target_s + 8 * MIN_FRAME_BYTES / self._delivery.bits_per_s:
             self._capacity = min(self._capacity, self._delivery.bits_per_s)
         self._floored_s = self._floored_s + elapsed_s if self._estimate <= FLOOR * self._capacity else 0.0

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from itertools import cycle
+
 import pytest
 
-from peer.net.ledbat import BASE_MINUTES, FLOOR, HEADER_RATIO, Route
+from peer.net.ledbat import BASE_MINUTES, FLOOR, HEADER_RATIO, RateController, Route
 from tests.net.queue_model import Household, Partner, Queue
 
 
@@ -48,6 +50,7 @@ def test_a_peer_makes_way_for_an_upload_of_any_length_and_then_recovers(seconds:
         Partner("slow downlink", downlink=Queue(3e5)),
         Partner("denies any queue", lie=lambda queue_s: 0.0),
         Partner("invents a queue", lie=lambda queue_s: 9.0),
+        Partner("loses packets", noise_s=cycle([0.0] * 9 + [0.06]).__next__),
     ],
     ids=lambda odd: odd.name,
 )
@@ -80,6 +83,19 @@ def test_delay_that_comes_and_goes_is_not_a_queue() -> None:
     household.add_peer(*noisy)
     household.run(30)
     assert household.run(30)[0][0] > 0.8
+
+
+def test_packet_loss_without_a_queue_keeps_the_rate_near_what_arrives() -> None:
+    """Behind a short queue, TCP holds back what does not fit. Only the frames that it sends again are late."""
+    controller = RateController()
+    for tick in range(6000):
+        now_s = tick / 100
+        size_bytes = int(min(controller.rate, 5e6) / 100 / 8)
+        for _ in range(2):
+            controller.schedule(size_bytes // 2, now_s)
+        is_lost = controller.rate > 5e6 and tick % 7 == 0
+        controller.report(str(tick % 3), size_bytes, 0.06 if is_lost else 0.0, 0.04, now_s)
+    assert controller.bandwidth.capacity == pytest.approx(HEADER_RATIO * 5e6, rel=0.1)
 
 
 def test_a_latecomer_behind_the_same_router_neither_starves_nor_takes_over() -> None:
