@@ -128,7 +128,8 @@ class ExchangeDriver:
         enough_bytes = protocol.received_bytes + protocol.acked_bytes + min_bytes
         legs = protocol.legs
         began_s = runtime.monotonic()
-        async with asyncio.timeout(self._idle_timeout_s):
+        pacing_s = 8 * min_bytes / MIN_BITS_PER_S  # A sender that makes way for its household is not idle.
+        async with asyncio.timeout(self._idle_timeout_s + pacing_s):
             while protocol.received_bytes + protocol.acked_bytes < enough_bytes:
                 message = await self._stream.receive(self._max_s)
                 if message is None:

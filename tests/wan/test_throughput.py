@@ -11,14 +11,14 @@ from statistics import median
 
 import pytest
 
-from peer.net.ledbat import MIN_BITS_PER_S
+from peer.net.ledbat import FLOOR
 from peer.system import event_log
 from tests.wan import Line, Lines, Wan
 from tests.wan.exchanging_peer import identity_of
 from tests.wan.programs import DRAIN, FLOOD
 from tests.wan.wan import ROOT
 
-pytestmark = [pytest.mark.realtime, pytest.mark.xdist_group("uploads")]
+pytestmark = pytest.mark.serial  # Waiting for a core would look like a queue.
 
 BITS_PER_S = 5e6
 PARTNER = Line(up_mbit=20, latency_ms=10, queue_ms=500)
@@ -43,8 +43,6 @@ def start_exchanges(stack: ExitStack, folder: Path, cause: str) -> Wan:
     peers = [start(stack, wan, host, *program, str(host), wan.address(0), wan.address(1)) for host in (0, 1)]
     drain = start(stack, wan, 2, "-c", DRAIN)
     assert all(each.stdout is not None and each.stdout.readline() for each in (*peers, drain))
-    if cause == "another upload":
-        start(stack, wan, 0, "-c", FLOOD, wan.address(2), "inf")
     for peer in peers:
         assert peer.stdin is not None
         peer.stdin.close()  # starts the exchanges
@@ -57,7 +55,10 @@ def uploads(emulation: None, tmp_path_factory: pytest.TempPathFactory) -> dict[s
     folders = {cause: tmp_path_factory.mktemp("peers") for cause in CAUSES}
     with ExitStack() as stack:
         wans = {cause: start_exchanges(stack, folder, cause) for cause, folder in folders.items()}
-        time.sleep(WARM_UP_S)
+        time.sleep(WARM_UP_S / 2)  # The floor is a share of the capacity, which has to be measured first.
+        flooded = wans["another upload"]
+        start(stack, flooded, 0, "-c", FLOOD, flooded.address(2), "inf")
+        time.sleep(WARM_UP_S / 2)
         before = {cause: wan.traffic(1).received_bytes for cause, wan in wans.items()}
         time.sleep(MEASURED_S)
         delivered = {cause: wan.traffic(1).received_bytes - before[cause] for cause, wan in wans.items()}
@@ -79,4 +80,4 @@ def test_a_delayed_peer_uploads_what_is_idle(uploads: dict[str, tuple[Path, floa
         assert 0.75 * BITS_PER_S < estimate < 1.25 * BITS_PER_S
         assert bits_per_s > 0.4 * BITS_PER_S  # At this latency, legs spend most of their time in slow start.
     else:
-        assert MIN_BITS_PER_S < bits_per_s < 0.25 * BITS_PER_S
+        assert FLOOR / 2 * BITS_PER_S < bits_per_s < 0.25 * BITS_PER_S
