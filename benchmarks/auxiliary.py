@@ -35,7 +35,7 @@ from peer.system.home import Home
 STEP_S = 2.0
 TIMEOUT_S = 1800.0
 UPLINK_BITS_PER_S = 5e6
-"""The uplink of the members that the last column counts. They use half of it."""
+"""The uplink of the members that the last column counts."""
 
 COLUMNS = {
     "model": ("model", ""),

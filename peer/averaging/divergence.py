@@ -36,7 +36,7 @@ A peer that returns with an old model needs about three sweeps to catch up, whic
 """
 
 ALARM_ON = 0.4
-"""Divergence above which the alarm is raised. See docs/algorithms.md for the measurements."""
+"""Divergence above which the alarm is raised."""
 
 ALARM_OFF = 0.8 * ALARM_ON
 """Divergence below which the alarm is cleared."""
