@@ -316,7 +316,7 @@ async def test_a_bootstrap_node_keeps_its_address_and_locks_its_home(tmp_path: P
             )
             _, err = await second.communicate()
             assert second.returncode == 1
-            assert re.match(sentence, err)
+            assert re.match(sentence, err.splitlines()[-1])
         process.terminate()
         await process.wait()
     async with bootstrap(home, "--port", port) as (_, output):
