@@ -40,7 +40,7 @@ def test_steps_deltas_and_evaluation_run_on_a_second_device() -> None:
     run_tests("tests/gpu/on_twin.py", "-m", "not slow")
 
 
-@pytest.mark.realtime
+@pytest.mark.long
 def test_daemons_and_commands_run_and_recover_on_a_second_device() -> None:
     run_tests("tests/gpu/on_twin.py", "-m", "slow")
 
