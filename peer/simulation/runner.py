@@ -8,7 +8,6 @@ import math
 import multiprocessing
 import os
 import signal
-import threading
 from collections.abc import Callable, Iterable, MutableSequence, Sequence
 from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
 from dataclasses import asdict, dataclass, replace
@@ -36,6 +35,7 @@ from peer.simulation.results import Outcome, Point, Result, Row
 from peer.simulation.synchronous import Synchronous
 from peer.simulation.virtual_peers import CHUNK_TOKENS, World
 from peer.simulation.virtual_swarm import VirtualSwarm
+from peer.system.subprocesses import exit_with_pool
 
 HELDOUT_TOKENS = 32768
 """Number of validation tokens used to compute the reported losses."""
@@ -320,14 +320,7 @@ def _prepare_worker(completed: Any) -> None:
     _completed = completed
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C and terminates the workers.
     torch.set_num_threads(1)
-    threading.Thread(target=_exit_with_parent, daemon=True).start()
-
-
-def _exit_with_parent() -> None:
-    parent = multiprocessing.parent_process()
-    assert parent is not None
-    parent.join()
-    os._exit(1)
+    exit_with_pool()
 
 
 def summarize(grid: Grid, jobs: Iterable[Job]) -> tuple[list[Row], dict[str, list[Point]]]:

@@ -5,6 +5,7 @@ Child processes exit when their parent exits, even if the parent is killed.
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import signal
 import subprocess
@@ -150,6 +151,18 @@ def start_peer(*arguments: str, **options: Any) -> subprocess.Popen[bytes]:
 def core_count() -> int:
     """Return the number of cores that this process may use."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def exit_with_pool() -> None:
+    """Exit this worker when the owner of its process pool dies. Otherwise, it would keep its memory and GPU forever."""
+    parent = multiprocessing.parent_process()
+    assert parent is not None
+
+    def wait_and_exit() -> None:
+        parent.join()
+        os._exit(1)
+
+    threading.Thread(target=wait_and_exit, name="exit-with-pool", daemon=True).start()
 
 
 def exit_with_parent() -> None:

@@ -26,7 +26,7 @@ from peer.lm.benchmark.results import Result
 from peer.lm.benchmark.swarm import check_swarm
 from peer.lm.device import DTYPES, Backend, choose_backend, unused_gpu_warning
 from peer.system.progress import activity
-from peer.system.subprocesses import core_count
+from peer.system.subprocesses import core_count, exit_with_pool
 from peer.system.units import size
 
 Check = Callable[[Path], Result]
@@ -124,7 +124,7 @@ def run_checks(checks: list[tuple[str, Check]], folder: Path) -> Iterator[tuple[
     processes = 1
     remaining = list(checks)
     while remaining:
-        with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn")) as pool:
+        with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), exit_with_pool) as pool:
             while remaining:
                 name, check = remaining.pop(0)
                 try:
