@@ -54,6 +54,7 @@ class Scenario:
         latency_ms: One-way latency of each host's connection. A round trip takes four times as long.
         housemates: Number of peers behind the first router. Two more peers have routers of their own.
         is_busy: Whether the first peer's steps hold Python's global interpreter lock instead of sleeping.
+        upload_s: Duration of the household's upload. A peer that does not make way sends in bursts of many seconds.
     """
 
     mbit: float
@@ -63,6 +64,7 @@ class Scenario:
     jitter_ms: float = 0.0
     housemates: int = 1
     is_busy: bool = False
+    upload_s: float = 15.0
 
     @property
     def run(self) -> Manifest:
@@ -87,7 +89,7 @@ SCENARIOS = {
     "one router": Scenario(5, housemates=2),
     "jitter": Scenario(5, jitter_ms=10),
     "busy CPU": Scenario(5, is_busy=True),
-    "short queue": Scenario(5, queue_ms=15),
+    "short queue": Scenario(5, queue_ms=15, upload_s=60),
 }
 
 WIDTH, LAYER_ROUND_S = 256, 10.0
@@ -99,7 +101,7 @@ The codec would need twelve times the weights for the same traffic, and more CPU
 DOWNLOAD_RATIO = 5
 STEP_S, NOISE_STD, LOSS = 0.1, 2e-4, 3.0
 
-WARM_UP_S, IDLE_S, UPLOAD_S, RECOVERY_S = 25.0, 40.0, 15.0, 30.0
+WARM_UP_S, IDLE_S, RECOVERY_S = 25.0, 40.0, 30.0
 """Durations of the phases. The last one ends as soon as the peer has recovered."""
 
 SETTLE_S = 8.0
@@ -119,6 +121,7 @@ COLUMNS = {
     "with headers": ("wire_share", ".0%"),
     "rise of ping p95, ms": ("ping_rise_ms", ".0f"),
     "other upload at 10 s": ("household_share", ".0%"),
+    "on average": ("mean_household_share", ".0%"),
     "recovery, s": ("recovery_s", ".0f"),
     "failed": ("failed", ""),
     "estimated Mbit/s": ("estimated_mbit", ".1f"),
@@ -169,8 +172,8 @@ def measure_scenario(scenario: Scenario, folder: Path) -> dict[str, Any]:
         last = sample_after(0.0)
         idle_bytes_per_s = (last.sent_bytes - first.sent_bytes) / (last.time_s - first.time_s)
 
-        time.sleep(SETTLE_S)
-        upload = network.popen(1, [sys.executable, "-c", FLOOD, network.address(server), str(UPLOAD_S)])
+        began = sample_after(SETTLE_S)
+        upload = network.popen(1, [sys.executable, "-c", FLOOD, network.address(server), str(scenario.upload_s)])
         before = sample_after(YIELD_S - WINDOW_S)
         after = sample_after(WINDOW_S)
         upload.wait()
@@ -181,7 +184,6 @@ def measure_scenario(scenario: Scenario, folder: Path) -> dict[str, Any]:
     housemates = swarm.peers[: scenario.housemates]
     shares = [exchange_bytes_per_s(each, first.time_s, last.time_s) / bytes_per_s for each in housemates]
     estimates = [each["up_bits_per_s"] for each in housemates[0].events_of("exchange") if unix_s(each) < last.time_s]
-    uploaded_bytes_per_s = (after.uploaded_bytes - before.uploaded_bytes) / (after.time_s - before.time_s)
     return {
         "mbit": scenario.mbit,
         "used_share": sum(shares),
@@ -189,7 +191,8 @@ def measure_scenario(scenario: Scenario, folder: Path) -> dict[str, Any]:
         "wire_share": idle_bytes_per_s / bytes_per_s,
         "quiet_ping_ms": quiet_ms,
         "ping_rise_ms": loaded_ms - quiet_ms,
-        "household_share": uploaded_bytes_per_s / bytes_per_s,
+        "household_share": uploaded_bytes_per_s(before, after) / bytes_per_s,
+        "mean_household_share": uploaded_bytes_per_s(began, samples[0]) / bytes_per_s,
         "recovery_s": len(samples) - 1 if has_recovered(samples, idle_bytes_per_s) else None,
         "failed": sum(each["outcome"] == "failed" for peer in housemates for each in peer.events_of("skip")),
         "estimated_mbit": (estimates[-1] or 0.0) / 1e6,
@@ -214,6 +217,11 @@ def measure_ping(swarm: EmulatedSwarm, count: int) -> float:
     command = ["ping", "-n", "-s", "16", "-c", str(count), "-i", str(PING_S), swarm.network.address(BOOTSTRAP)]
     output, _ = swarm.network.popen(1, command, stdout=subprocess.PIPE, text=True).communicate()
     return float(np.percentile([float(each) for each in re.findall(r"time=([\d.]+)", output)], 95))
+
+
+def uploaded_bytes_per_s(first: Sample, last: Sample) -> float:
+    """Return the rate of the household's own upload between two samples."""
+    return (last.uploaded_bytes - first.uploaded_bytes) / (last.time_s - first.time_s)
 
 
 def has_recovered(samples: list[Sample], idle_bytes_per_s: float) -> bool:
