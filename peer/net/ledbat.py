@@ -68,9 +68,20 @@ NEAR_CAPACITY = 0.9
 DELIVERY_SAMPLES = 6
 """Number of response times over which the highest rate of delivery is kept, as in BBR."""
 
-LOSS_LEAD = 1.05
-"""Factor by which the estimate may exceed that rate while packets are being lost. Heavy jitter looks like loss, so the
-estimate must still be able to grow."""
+MAX_LATE_SHARE, LATE_REPORTS = 0.2, 100
+"""The router's queue *overflows* if this share of most partners' last reports is a round trip later than the rest.
+
+TCP needs that long to repair a loss. A busy CPU delays far fewer messages by as much.
+"""
+
+OVERFLOW_LEAD = 1.05
+"""Factor by which the estimate may then exceed the rate of delivery. It can still grow if the cause is heavy jitter."""
+
+OVERFLOW_SHARE, OVERFLOW_S = 0.6, 300.0
+"""Fraction of the rate that counts as available for some time after an overflow, which makes the allowance half.
+
+A queue that overflows without delay gives no warning of other traffic, so the peer leaves a fixed share for it.
+"""
 
 FILTER_S, FILTER_REPORTS = 0.15, 3
 """A partner's vote is the lowest delay within this time or in these last reports, because noise only adds delay."""
@@ -184,12 +195,12 @@ class _Voter:
     Attributes:
         reports: The times and queueing delays of its recent reports.
         confirmed: The rate that its last report has supported.
-        lost_s: The last time that a message was a round trip later than the others, as when TCP resends a packet.
+        late_share: The share of its recent reports that were a round trip later than its vote.
     """
 
     reports: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=16))
     confirmed: float = 0.0
-    lost_s: float = -math.inf
+    late_share: float = 0.0
 
     @property
     def heard_s(self) -> float:
@@ -232,7 +243,7 @@ class RateController:
         e = (target − delay) / T        rate = estimate · exp(e)        d ln(estimate) / dt = e / 2T
 
     Pauses between transfers hide an estimate that is too high, so a queue also cuts it to what has recently been
-    delivered. So does packet loss toward most partners, since a short queue overflows before it reaches the target.
+    delivered. So does an overflow, since a short queue never reaches the target.
     Below the target, the estimate grows while frames wait for their turn, and ever faster while the queue stays empty.
 
     Args:
@@ -252,6 +263,7 @@ class RateController:
         self._voters = LRUCache[str, _Voter](PARTNERS)
         self._next_s = -math.inf
         self._reported_s = -math.inf
+        self._overflowed_s = -math.inf
         self._limited_s = 0.0  # time for which the rate has held frames back since the last report
         self._floored_s = 0.0  # time since the estimate has reached the floor
         self._calm_s = 60.0  # the same since the queue was last near the target
@@ -304,8 +316,8 @@ class RateController:
         voter = self._voters.setdefault(partner, _Voter())
         voter.reports.append((now_s, queue_s))
         voter.confirmed = self._estimate * target_s / max(target_s, voter.queue_s)
-        if queue_s - voter.queue_s > max(rtt_s, WINDOW_TARGETS * target_s):
-            voter.lost_s = now_s
+        is_late = queue_s - voter.queue_s > max(rtt_s, WINDOW_TARGETS * target_s)
+        voter.late_share = _approach(voter.late_share, is_late, 1 / LATE_REPORTS)
         known = [each for each in dict(self._voters).values() if now_s - each.heard_s < KNOWN_S]
         known.sort(key=lambda each: -each.heard_s)
         votes = [each.queue_s for each in known[:VOTERS] if now_s - each.heard_s < response_s]
@@ -324,8 +336,9 @@ class RateController:
         elif error < 0:
             decline = math.exp(max(error, -MAX_DECLINE) * elapsed_s / (2 * response_s))
             self._estimate = min(decline * self._estimate, self._delivery.bits_per_s)
-        if now_s - median_low(each.lost_s for each in known[:VOTERS]) < DELIVERY_SAMPLES * response_s:
-            self._estimate = min(self._estimate, LOSS_LEAD * self._delivery.bits_per_s)
+        if is_clear and median_low(each.late_share for each in known[:VOTERS]) > MAX_LATE_SHARE:
+            self._overflowed_s = now_s
+            self._estimate = min(self._estimate, OVERFLOW_LEAD * self._delivery.bits_per_s)
         if self._is_slowed_down and is_clear and queue_s < target_s + 8 * MIN_FRAME_BYTES / self._delivery.bits_per_s:
             self._capacity = min(self._capacity, self._delivery.bits_per_s)
         self._floored_s = self._floored_s + elapsed_s if self._estimate <= FLOOR * self._capacity else 0.0
@@ -352,7 +365,8 @@ class RateController:
 
     def _update_bandwidth(self, elapsed_s: float, is_clear: bool) -> None:
         """Smooth the rate. It says something about the capacity only while the queue is short."""
-        self._available = _approach(self._available, self.rate, elapsed_s / SMOOTHING_S)
+        share = OVERFLOW_SHARE if self._reported_s < self._overflowed_s + OVERFLOW_S else 1.0
+        self._available = _approach(self._available, share * self.rate, elapsed_s / SMOOTHING_S)
         if is_clear and self.rate > self._capacity:
             self._capacity = _approach(self._capacity, self.rate, elapsed_s / SMOOTHING_S)
         elif is_clear and self.rate > 2 * self._floor:

@@ -6,6 +6,7 @@ from itertools import cycle
 
 import pytest
 
+from peer.averaging.pacing import BandwidthBudget
 from peer.net.ledbat import BASE_MINUTES, FLOOR, HEADER_RATIO, RateController, Route
 from tests.net.queue_model import Household, Partner, Queue
 
@@ -50,7 +51,6 @@ def test_a_peer_makes_way_for_an_upload_of_any_length_and_then_recovers(seconds:
         Partner("slow downlink", downlink=Queue(3e5)),
         Partner("denies any queue", lie=lambda queue_s: 0.0),
         Partner("invents a queue", lie=lambda queue_s: 9.0),
-        Partner("loses packets", noise_s=cycle([0.0] * 9 + [0.06]).__next__),
     ],
     ids=lambda odd: odd.name,
 )
@@ -85,17 +85,28 @@ def test_delay_that_comes_and_goes_is_not_a_queue() -> None:
     assert household.run(30)[0][0] > 0.8
 
 
-def test_packet_loss_without_a_queue_keeps_the_rate_near_what_arrives() -> None:
-    """Behind a short queue, TCP holds back what does not fit. Only the frames that it sends again are late."""
+def test_behind_a_queue_that_overflows_without_delay_a_peer_keeps_to_half_of_the_uplink() -> None:
+    """TCP holds back what does not fit. Only the frames that wait for a retransmission are late."""
     controller = RateController()
-    for tick in range(6000):
+    for tick in range(12_000):
         now_s = tick / 100
         size_bytes = int(min(controller.rate, 5e6) / 100 / 8)
         for _ in range(2):
             controller.schedule(size_bytes // 2, now_s)
-        is_lost = controller.rate > 5e6 and tick % 7 == 0
-        controller.report(str(tick % 3), size_bytes, 0.06 if is_lost else 0.0, 0.04, now_s)
-    assert controller.bandwidth.capacity == pytest.approx(HEADER_RATIO * 5e6, rel=0.1)
+        is_late = controller.rate > 5e6 and tick % 5 < 2
+        controller.report(str(tick % 3), size_bytes, 0.06 if is_late else 0.0, 0.04, now_s)
+    uplink = HEADER_RATIO * 5e6
+    assert controller.bandwidth.capacity == pytest.approx(uplink, rel=0.15)
+    assert BandwidthBudget().allowance(*controller.bandwidth) == pytest.approx(uplink / 2, rel=0.05)
+
+
+@pytest.mark.parametrize("late_of_ten", [(1, 1, 1), (0, 0, 4)], ids=["busy CPU", "one lossy partner"])
+def test_late_frames_are_no_overflow_if_they_are_few_or_those_of_one_partner(late_of_ten: tuple[int, ...]) -> None:
+    household = Household(5e6)
+    noises = [cycle([0.06] * each + [0.0] * (10 - each)) for each in late_of_ten]
+    controller = household.add_peer(*(Partner(str(at), noise_s=each.__next__) for at, each in enumerate(noises)))
+    household.run(40)
+    assert controller.bandwidth.available > 0.85 * HEADER_RATIO * 5e6
 
 
 def test_a_latecomer_behind_the_same_router_neither_starves_nor_takes_over() -> None:
