@@ -126,18 +126,18 @@ def _swarm_rows(comparisons: Sequence[Result]) -> list[dict[str, Any]]:
 
 
 def real_daemons(report: Result) -> str:
-    """Return the unequal swarm of home_swarm.py, after its baselines."""
-    *alone, swarm, _simulated = report["rows"]
-    rows = [row | {"run": f"the fastest machine, for {row['speedup']} times as long"} for row in alone]
-    rows[0]["run"] = "the fastest machine"
-    rows.append(swarm | {"run": "**with seven peers at ½ to ⅛ of its speed**"})
+    """Return the thin swarm of home_swarm.py, after the single machine."""
+    alone = [row for row in report["rows"] if row["run"].startswith("alone")]
+    swarm = next(row for row in report["rows"] if row["run"] == "gossip")
+    rows = [row | {"run": f"one machine, for {row['speedup']:.0f} times as long"} for row in alone]
+    rows[0]["run"] = "one machine"
+    rows.append(swarm | {"run": f"**eight peers that exchange the model {swarm['sweeps']:.0f} times**"})
     columns = {
         f"real daemons, {swarm['parameters'] / 1000:.0f} thousand parameters": ("run", ""),
-        "sweeps": ("sweeps", ".0f"),
         "validation loss": ("loss", ".3f"),
         "speed-up": ("speedup", ".1f"),
     }
-    return paragraphs(markdown(columns, [row | {"sweeps": row["sweeps"] or None} for row in rows]), remarks(report))
+    return markdown(columns, rows)
 
 
 def weeks(*reports: Result) -> str:
