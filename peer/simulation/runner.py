@@ -9,8 +9,9 @@ import multiprocessing
 import os
 import signal
 from collections.abc import Callable, Iterable, MutableSequence, Sequence
-from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
+from concurrent.futures import FIRST_COMPLETED, wait
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from itertools import chain
 from operator import mul
 from pathlib import Path
@@ -35,7 +36,7 @@ from peer.simulation.results import Outcome, Point, Result, Row
 from peer.simulation.synchronous import Synchronous
 from peer.simulation.virtual_peers import CHUNK_TOKENS, World
 from peer.simulation.virtual_swarm import VirtualSwarm
-from peer.system.subprocesses import exit_with_pool
+from peer.system.subprocesses import worker_pool
 
 HELDOUT_TOKENS = 32768
 """Number of validation tokens used to compute the reported losses."""
@@ -284,7 +285,7 @@ def simulate(
         load_corpora(experiment, tokens)
     failures = []
     completed = multiprocessing.RawArray("d", len(jobs))
-    with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), _prepare_worker, (completed,)) as pool:
+    with worker_pool(processes, partial(_prepare_worker, completed)) as pool:
         futures = {pool.submit(_simulate, job, index, tokens, device): index for index, job in enumerate(jobs)}
         try:
             while futures:
@@ -320,7 +321,6 @@ def _prepare_worker(completed: Any) -> None:
     _completed = completed
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C and terminates the workers.
     torch.set_num_threads(1)
-    exit_with_pool()
 
 
 def summarize(grid: Grid, jobs: Iterable[Job]) -> tuple[list[Row], dict[str, list[Point]]]:

@@ -12,7 +12,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -153,8 +154,12 @@ def core_count() -> int:
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
-def exit_with_pool() -> None:
-    """Exit this worker when the owner of its process pool dies. Otherwise, it would keep its memory and GPU forever."""
+def worker_pool(processes: int, prepare: Callable[[], None] | None = None) -> ProcessPoolExecutor:
+    """Return a pool whose workers first call `prepare`, and exit if this process dies instead of keeping their GPU."""
+    return ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), _start_worker, (prepare,))
+
+
+def _start_worker(prepare: Callable[[], None] | None) -> None:
     parent = multiprocessing.parent_process()
     assert parent is not None
 
@@ -163,6 +168,8 @@ def exit_with_pool() -> None:
         os._exit(1)
 
     threading.Thread(target=wait_and_exit, name="exit-with-pool", daemon=True).start()
+    if prepare is not None:
+        prepare()
 
 
 def exit_with_parent() -> None:

@@ -6,11 +6,10 @@ import subprocess
 import sys
 
 CRASHING_OWNER = """
-import multiprocessing, os
-from concurrent.futures import ProcessPoolExecutor
-from peer.system.subprocesses import exit_with_pool
+import os
+from peer.system.subprocesses import worker_pool
 
-pool = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), exit_with_pool)
+pool = worker_pool(1)
 pool.submit(print, "working", flush=True).result()
 os._exit(0)
 """

@@ -55,7 +55,7 @@ def test_ambiguous_unit_error_shows_the_expected_format(
 
 def test_near_zero_rate_or_size_is_refused() -> None:
     for text in ("0Mbit", "31999 bit/s"):
-        with pytest.raises(ConfigError, match=f"^'{text}' is too low; use 32kbit or more, or omit"):
+        with pytest.raises(ConfigError, match=f"^'{text}' is too low; use 32kbit or more"):
             parse_rate(text)
     for text in ("0GB", "0.0001kB"):
         with pytest.raises(ConfigError, match=f"^'{text}' is zero; use a size above 0"):

@@ -5,12 +5,10 @@ from __future__ import annotations
 import faulthandler
 import gc
 import logging
-import multiprocessing
 import platform
 import shutil
 import traceback
 from collections.abc import Callable, Iterator
-from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import replace
 from functools import partial
@@ -26,7 +24,7 @@ from peer.lm.benchmark.results import Result
 from peer.lm.benchmark.swarm import check_swarm
 from peer.lm.device import DTYPES, Backend, choose_backend, unused_gpu_warning
 from peer.system.progress import activity
-from peer.system.subprocesses import core_count, exit_with_pool
+from peer.system.subprocesses import core_count, worker_pool
 from peer.system.units import size
 
 Check = Callable[[Path], Result]
@@ -121,10 +119,9 @@ def run_checks(checks: list[tuple[str, Check]], folder: Path) -> Iterator[tuple[
 
     The checks run in a child process. It is replaced after a failure, because a GPU error breaks all later calls.
     """
-    processes = 1
     remaining = list(checks)
     while remaining:
-        with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), exit_with_pool) as pool:
+        with worker_pool(1) as pool:
             while remaining:
                 name, check = remaining.pop(0)
                 try:

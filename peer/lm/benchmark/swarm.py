@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import logging
-import multiprocessing
 import time
 from collections.abc import Sequence
-from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
@@ -21,7 +19,7 @@ from peer.lm.training.evaluation import measure_losses
 from peer.monitoring.status import read_status
 from peer.net.addresses import LOOPBACK
 from peer.system.home import Home
-from peer.system.subprocesses import exit_with_pool
+from peer.system.subprocesses import worker_pool
 
 STEP_S = 0.3
 """Steps are padded to this duration, so that any device exchanges about as often per step as the CPUs did."""
@@ -42,7 +40,7 @@ class _Ending(NamedTuple):
 def check_swarm(backends: Sequence[Backend], folder: Path) -> Result:
     """Train with one peer on each of two backends. The second joins after one round, and downloads the state."""
     processes = len(backends)
-    with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), exit_with_pool) as pool:
+    with worker_pool(processes) as pool:
         homes = [folder / f"peer-{number}" for number in range(processes)]
         endings = list(pool.map(_train, backends, homes, [None, homes[0]]))
     low, high = LOSS_BAND
