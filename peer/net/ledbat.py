@@ -316,7 +316,9 @@ class RateController:
         voter = self._voters.setdefault(partner, _Voter())
         voter.reports.append((now_s, queue_s))
         voter.confirmed = self._estimate * target_s / max(target_s, voter.queue_s)
-        is_late = queue_s - voter.queue_s > max(rtt_s, WINDOW_TARGETS * target_s)
+        # Near the user's limit, messages are delayed by this peer's own token bucket.
+        is_below_limit = self._delivery.bits_per_s < NEAR_CAPACITY * self._max_bits_per_s
+        is_late = is_below_limit and queue_s - voter.queue_s > max(rtt_s, WINDOW_TARGETS * target_s)
         voter.late_share = _approach(voter.late_share, is_late, 1 / LATE_REPORTS)
         known = [each for each in dict(self._voters).values() if now_s - each.heard_s < KNOWN_S]
         known.sort(key=lambda each: -each.heard_s)
