@@ -121,7 +121,9 @@ def test_no_process_is_forked() -> None:
         text = path.read_text()
         words = set(re.findall(r"\w+", text))
         assert not words & {"fork", "forkpty", "preexec_fn"} and not {"DataLoader", "num_workers"} <= words, path
-        if re.search(r"multiprocessing(\.(?!RawArray|active_children)\w| import| as )|ProcessPoolExecutor", text):
+        if re.search(r"(import|from) (torch\.)?multiprocessing", text):
+            assert "worker_pool" in words, path
+        if "ProcessPoolExecutor" in words:
             assert 'ProcessPoolExecutor(processes, multiprocessing.get_context("spawn")' in text, path
 
 
