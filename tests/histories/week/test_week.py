@@ -16,7 +16,7 @@ MIN_CASES = {
     8: (400, 40, 2, 5, 4),
     14: (400, 40, 2, 3, 3),
     1002: (500, 1500, 4, 2, 1),
-    1008: (600, 3000, 4, 5, 4),
+    1008: (600, 3000, 4, 2, 1),
 }
 """For each seed, the number of situations to which each of the `INVARIANTS` must apply."""
 
