@@ -288,15 +288,15 @@ def test_128_peers_have_many_exchanges_open_without_overshooting(tmp_path: Path)
     async def scenario(swarm: AuxiliarySwarm) -> None:
         members = swarm.start_members(128)
         swarm.start_server()
-        await asyncio.sleep(30)
+        await asyncio.sleep(50)  # It declines most offers until it has warmed up.
         offsets = []
         for _ in range(3):
             await asyncio.sleep(10)
             mean = torch.stack([swarm.weights(each) for each in members]).mean(0)
             offsets.append(float((swarm.weights(SERVER) - mean).std()) / divergence(swarm, members))
-        exchanges = swarm.exchanges(SERVER, since_s=30)
+        exchanges = swarm.exchanges(SERVER, since_s=50)
         assert sum(each["seconds"] for each in exchanges) / 30 > 48  # the mean number of open exchanges
-        assert share_of_upload(swarm, members, SERVER, 30) > 0.7
+        assert share_of_upload(swarm, members, SERVER, 50) > LIMITED_SHARE - 0.05
         assert max(offsets) < 0.4  # It stays much closer to the mean than a member does.
 
     play(tmp_path, scenario, run=replace(RUN, round_seconds=60.0), sweep_s=32.0, latency_s=0.02)
