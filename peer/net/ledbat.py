@@ -346,7 +346,7 @@ class RateController:
         self._floored_s = self._floored_s + elapsed_s if self._estimate <= FLOOR * self._capacity else 0.0
         self._estimate = max(self._floor, self._estimate)
         self.rate = max(self._floor, self._estimate * math.exp(min(0.0, error)))
-        self._update_bandwidth(elapsed_s, is_clear)
+        self._update_bandwidth(elapsed_s, acked_bytes, is_clear)
 
     @property
     def _is_slowed_down(self) -> bool:
@@ -365,12 +365,15 @@ class RateController:
             self._calm_s = 0.0
         self._estimate = estimate
 
-    def _update_bandwidth(self, elapsed_s: float, is_clear: bool) -> None:
-        """Smooth the rate. It says something about the capacity only while the queue is short."""
+    def _update_bandwidth(self, elapsed_s: float, acked_bytes: int, is_clear: bool) -> None:
+        """Smooth the rate. It says something about the capacity only while the queue is short.
+
+        The capacity rises with the time that frames have taken, since a few small messages pass any connection.
+        """
         share = OVERFLOW_SHARE if self._reported_s < self._overflowed_s + OVERFLOW_S else 1.0
         self._available = _approach(self._available, share * self.rate, elapsed_s / SMOOTHING_S)
         if is_clear and self.rate > self._capacity:
-            self._capacity = _approach(self._capacity, self.rate, elapsed_s / SMOOTHING_S)
+            self._capacity = _approach(self._capacity, self.rate, 8 * acked_bytes / self.rate / SMOOTHING_S)
         elif is_clear and self.rate > 2 * self._floor:
             self._capacity = _approach(self._capacity, self.rate, elapsed_s / CAPACITY_S)
 

@@ -131,6 +131,15 @@ def test_the_floor_follows_a_connection_that_has_become_much_slower(bits_per_s: 
     assert share > 0.9 and queue_s < 0.15
 
 
+def test_the_capacity_is_unknown_until_frames_have_arrived() -> None:
+    controller = RateController()
+    for tick in range(100):
+        controller.report("donor", 0, 0.0, 0.04, tick / 10)
+    unknown = controller.bandwidth
+    controller.report("donor", 4096, 0.0, 0.04, 10.0)
+    assert unknown.capacity is None and controller.bandwidth.capacity is not None
+
+
 def test_the_rate_stays_within_the_limit_of_the_user() -> None:
     household = Household(5e6)
     household.add_peer(*partners(), max_bits_per_s=2e6)
