@@ -26,6 +26,9 @@ from cachetools import LRUCache
 START_BITS_PER_S = 1e6
 """The rate before the first report."""
 
+MIN_MEASURED_BYTES = 64 * 1024
+"""The capacity is unknown until this many bytes of frames have arrived, since a few messages pass any connection."""
+
 MIN_BITS_PER_S = 32e3
 """The rate that each stream gets however long the queue is, so that no transfer times out."""
 
@@ -218,6 +221,7 @@ class _DeliveryRate:
     """The highest rate at which partners have acknowledged frames in the last `DELIVERY_SAMPLES` periods."""
 
     def __init__(self) -> None:
+        self.total_bytes = 0
         self._rates: deque[float] = deque(maxlen=DELIVERY_SAMPLES)
         self._start_s = -math.inf
         self._size_bytes = 0
@@ -227,6 +231,7 @@ class _DeliveryRate:
         return max(self._rates, default=math.inf)
 
     def add(self, size_bytes: int, now_s: float, period_s: float) -> None:
+        self.total_bytes += size_bytes
         self._size_bytes += size_bytes
         if (elapsed_s := now_s - self._start_s) >= period_s:
             if self._size_bytes and elapsed_s < 2 * period_s:  # A longer period contains a pause.
@@ -346,7 +351,7 @@ class RateController:
         self._floored_s = self._floored_s + elapsed_s if self._estimate <= FLOOR * self._capacity else 0.0
         self._estimate = max(self._floor, self._estimate)
         self.rate = max(self._floor, self._estimate * math.exp(min(0.0, error)))
-        self._update_bandwidth(elapsed_s, acked_bytes, is_clear)
+        self._update_bandwidth(elapsed_s, is_clear and self._delivery.total_bytes >= MIN_MEASURED_BYTES)
 
     @property
     def _is_slowed_down(self) -> bool:
@@ -365,15 +370,12 @@ class RateController:
             self._calm_s = 0.0
         self._estimate = estimate
 
-    def _update_bandwidth(self, elapsed_s: float, acked_bytes: int, is_clear: bool) -> None:
-        """Smooth the rate. It says something about the capacity only while the queue is short.
-
-        The capacity rises with the time that frames have taken, since a few small messages pass any connection.
-        """
+    def _update_bandwidth(self, elapsed_s: float, is_clear: bool) -> None:
+        """Smooth the rate. It says something about the capacity only while the queue is short."""
         share = OVERFLOW_SHARE if self._reported_s < self._overflowed_s + OVERFLOW_S else 1.0
         self._available = _approach(self._available, share * self.rate, elapsed_s / SMOOTHING_S)
         if is_clear and self.rate > self._capacity:
-            self._capacity = _approach(self._capacity, self.rate, 8 * acked_bytes / self.rate / SMOOTHING_S)
+            self._capacity = _approach(self._capacity, self.rate, elapsed_s / SMOOTHING_S)
         elif is_clear and self.rate > 2 * self._floor:
             self._capacity = _approach(self._capacity, self.rate, elapsed_s / CAPACITY_S)
 

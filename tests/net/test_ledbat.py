@@ -134,9 +134,9 @@ def test_the_floor_follows_a_connection_that_has_become_much_slower(bits_per_s: 
 def test_the_capacity_is_unknown_until_frames_have_arrived() -> None:
     controller = RateController()
     for tick in range(100):
-        controller.report("donor", 0, 0.0, 0.04, tick / 10)
+        controller.report("donor", 100, 0.0, 0.04, tick / 10)
     unknown = controller.bandwidth
-    controller.report("donor", 4096, 0.0, 0.04, 10.0)
+    controller.report("donor", 100_000, 0.0, 0.04, 10.0)
     assert unknown.capacity is None and controller.bandwidth.capacity is not None
 
 
