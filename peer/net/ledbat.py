@@ -27,7 +27,10 @@ START_BITS_PER_S = 1e6
 """The rate before the first report."""
 
 MIN_MEASURED_BYTES = 64 * 1024
-"""The capacity is unknown until this many bytes of frames have arrived, since a few messages pass any connection."""
+"""Bytes of frames that have to arrive before the capacity and the rate of delivery count as measured.
+
+A few messages pass any connection without a queue, and their rate is only that of TCP's slow start.
+"""
 
 MIN_BITS_PER_S = 32e3
 """The rate that each stream gets however long the queue is, so that no transfer times out."""
@@ -221,17 +224,21 @@ class _DeliveryRate:
     """The highest rate at which partners have acknowledged frames in the last `DELIVERY_SAMPLES` periods."""
 
     def __init__(self) -> None:
-        self.total_bytes = 0
+        self._total_bytes = 0
         self._rates: deque[float] = deque(maxlen=DELIVERY_SAMPLES)
         self._start_s = -math.inf
         self._size_bytes = 0
 
     @property
+    def is_warmed_up(self) -> bool:
+        return self._total_bytes >= MIN_MEASURED_BYTES
+
+    @property
     def bits_per_s(self) -> float:
-        return max(self._rates, default=math.inf)
+        return max(self._rates, default=math.inf) if self.is_warmed_up else math.inf
 
     def add(self, size_bytes: int, now_s: float, period_s: float) -> None:
-        self.total_bytes += size_bytes
+        self._total_bytes += size_bytes
         self._size_bytes += size_bytes
         if (elapsed_s := now_s - self._start_s) >= period_s:
             if self._size_bytes and elapsed_s < 2 * period_s:  # A longer period contains a pause.
@@ -351,7 +358,7 @@ class RateController:
         self._floored_s = self._floored_s + elapsed_s if self._estimate <= FLOOR * self._capacity else 0.0
         self._estimate = max(self._floor, self._estimate)
         self.rate = max(self._floor, self._estimate * math.exp(min(0.0, error)))
-        self._update_bandwidth(elapsed_s, is_clear and self._delivery.total_bytes >= MIN_MEASURED_BYTES)
+        self._update_bandwidth(elapsed_s, is_clear and self._delivery.is_warmed_up)
 
     @property
     def _is_slowed_down(self) -> bool:
