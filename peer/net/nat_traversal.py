@@ -521,6 +521,8 @@ class NatTraversal:
         """Forward one connection from a loopback port to a pipe, and return the port's address."""
         listener = socket.create_server((LOOPBACK, 0))
         listener.setblocking(False)
+        # Nagle's algorithm would hold frames back for 40 ms, which their sender takes for a queue in its router.
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
         async def accept() -> None:
             try:
