@@ -27,10 +27,7 @@ START_BITS_PER_S = 1e6
 """The rate before the first report."""
 
 MIN_MEASURED_BYTES = 64 * 1024
-"""Bytes of frames that have to arrive before the capacity and the rate of delivery count as measured.
-
-A few messages pass any connection without a queue, and their rate is only that of TCP's slow start.
-"""
+"""The capacity is unknown until this many bytes of frames have arrived, since a few messages pass any connection."""
 
 MIN_BITS_PER_S = 32e3
 """The rate that each stream gets however long the queue is, so that no transfer times out."""
@@ -235,7 +232,7 @@ class _DeliveryRate:
 
     @property
     def bits_per_s(self) -> float:
-        return max(self._rates, default=math.inf) if self.is_warmed_up else math.inf
+        return max(self._rates, default=math.inf)
 
     def add(self, size_bytes: int, now_s: float, period_s: float) -> None:
         self._total_bytes += size_bytes
@@ -254,8 +251,9 @@ class RateController:
 
         e = (target − delay) / T        rate = estimate · exp(e)        d ln(estimate) / dt = e / 2T
 
-    Pauses between transfers hide an estimate that is too high, so a queue also cuts it to what has recently been
-    delivered. So does an overflow, since a short queue never reaches the target.
+    Pauses between transfers hide an estimate that is too high, so a queue also pulls it toward what has recently been
+    delivered. It does so only while frames wait for their turn, because a peer with little to send delivers little on
+    any connection. An overflow cuts it at once, since a short queue never reaches the target.
     Below the target, the estimate grows while frames wait for their turn, and ever faster while the queue stays empty.
 
     Args:
@@ -349,7 +347,8 @@ class RateController:
             self._raise_estimate(growth * limited_s / (2 * response_s), sorted(each.confirmed for each in known))
         elif error < 0:
             decline = math.exp(max(error, -MAX_DECLINE) * elapsed_s / (2 * response_s))
-            self._estimate = min(decline * self._estimate, self._delivery.bits_per_s)
+            lowest = self._estimate * math.exp(-MAX_DECLINE * limited_s / (2 * response_s))
+            self._estimate = min(decline * self._estimate, max(lowest, self._delivery.bits_per_s))
         if is_clear and median_low(each.late_share for each in known[:VOTERS]) > MAX_LATE_SHARE:
             self._overflowed_s = now_s
             self._estimate = min(self._estimate, OVERFLOW_LEAD * self._delivery.bits_per_s)

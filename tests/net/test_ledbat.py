@@ -131,6 +131,15 @@ def test_the_floor_follows_a_connection_that_has_become_much_slower(bits_per_s: 
     assert share > 0.9 and queue_s < 0.15
 
 
+def test_a_brief_delay_hardly_slows_a_peer_that_has_had_little_to_send() -> None:
+    household = Household(20e6)
+    controller = household.add_peer(*partners())
+    household.run(20)
+    for tick in range(200):
+        controller.report(str(tick % 2), 4096, 0.05 if 180 <= tick < 190 else 0.0, 0.04, 20 + tick / 20)
+    assert controller.rate > 0.8 * 20e6
+
+
 def test_the_capacity_is_unknown_until_frames_have_arrived() -> None:
     controller = RateController()
     for tick in range(100):
