@@ -111,6 +111,20 @@ async def test_hole_punching_bypasses_the_relay(
         await stream.close()
 
 
+async def test_no_forwarding_socket_holds_small_writes_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    open_streams = nat_traversal.open_streams
+    options = []
+
+    async def inspect(connected: socket.socket) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        streams = await open_streams(connected)
+        options.append(connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY))
+        return streams
+
+    monkeypatch.setattr(nat_traversal, "open_streams", inspect)
+    await test_hole_punching_bypasses_the_relay(monkeypatch)
+    assert options and all(options)
+
+
 @pytest.mark.parametrize("why", ["full", "paused"])
 async def test_a_relay_that_forwards_nothing_still_introduces_peers(monkeypatch: pytest.MonkeyPatch, why: str) -> None:
     monkeypatch.setattr(relay, "MAX_CONNECTIONS", 0 if why == "full" else 16)
