@@ -86,7 +86,7 @@ FULL_SIZE_HOMES = {
     "cat": Household(0.0, 12, 20, "symmetric"),
     "dan": Household(0.0, 15, 60, "port-restricted"),
 }
-"""For gpt-125m, a slice costs each side 19 Mbit and both together one CPU second, so these keep about one core busy."""
+"""For gpt-125m, a slice costs each side 19 Mbit and both together one CPU second, so four homes fill two cores."""
 
 
 class Rehearsal(Processes):
@@ -202,7 +202,7 @@ def _prioritize(pid: int) -> None:
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--peers", type=int, default=30, help="number of homes (default: %(default)s)")
+    parser.add_argument("--peers", type=int, default=30, help="number of homes (default: 30, or 4 at full size)")
     parser.add_argument("--minutes", type=float, help="length of the run (default: 15, or 8 at full size)")
     parser.add_argument(
         "--full-size",
@@ -350,7 +350,7 @@ def measure_full_size(options: Namespace, folder: Path) -> Report:
         outer=replace(run.outer, orthogonalize=False),  # too slow without a GPU
         schedule=replace(run.schedule, warmup_rounds=0.1, decay_rounds=0.7 * rounds),
     )
-    with connect_homes(folder, FULL_SIZE_HOMES, run) as rehearsal:
+    with connect_homes(folder, dict([*FULL_SIZE_HOMES.items()][: options.peers]), run) as rehearsal:
         rehearsal.daemon = [sys.executable, "-P", STAND_IN]
         rehearsal.open_run(options.auxiliary)
         rehearsal.until(lambda: rehearsal.events(ORGANIZER, "start"))
