@@ -80,8 +80,14 @@ TCP needs that long to repair a loss. A busy CPU delays far fewer messages by as
 OVERFLOW_LEAD = 1.05
 """Factor by which the estimate may then exceed the rate of delivery. It can still grow if the cause is heavy jitter."""
 
-OVERFLOW_SHARE, OVERFLOW_S = 0.6, 300.0
-"""Fraction of the rate that counts as available for some time after an overflow, which makes the allowance half.
+MIN_OVERFLOW_S, MAX_OVERFLOW_S, OVERFLOW_DECAY = 3.0, 18.0, 0.05
+"""The time spent in overflows at which the queue counts as short, its cap, and its decrease per second without one.
+
+A single overflow proves nothing, because a machine that stalls for half a second delays as many reports.
+"""
+
+OVERFLOW_SHARE = 0.6
+"""Fraction of the rate that counts as available behind a short queue, which makes the allowance half.
 
 A queue that overflows without delay gives no warning of other traffic, so the peer leaves a fixed share for it.
 """
@@ -273,7 +279,7 @@ class RateController:
         self._voters = LRUCache[str, _Voter](PARTNERS)
         self._next_s = -math.inf
         self._reported_s = -math.inf
-        self._overflowed_s = -math.inf
+        self._overflow_s = 0.0
         self._limited_s = 0.0  # time for which the rate has held frames back since the last report
         self._floored_s = 0.0  # time since the estimate has reached the floor
         self._calm_s = 60.0  # the same since the queue was last near the target
@@ -350,8 +356,10 @@ class RateController:
             lowest = self._estimate * math.exp(-MAX_DECLINE * limited_s / (2 * response_s))
             self._estimate = min(decline * self._estimate, max(lowest, self._delivery.bits_per_s))
         if is_clear and median_low(each.late_share for each in known[:VOTERS]) > MAX_LATE_SHARE:
-            self._overflowed_s = now_s
+            self._overflow_s = min(MAX_OVERFLOW_S, self._overflow_s + elapsed_s)
             self._estimate = min(self._estimate, OVERFLOW_LEAD * self._delivery.bits_per_s)
+        else:
+            self._overflow_s = max(0.0, self._overflow_s - OVERFLOW_DECAY * elapsed_s)
         if self._is_slowed_down and is_clear and queue_s < target_s + 8 * MIN_FRAME_BYTES / self._delivery.bits_per_s:
             self._capacity = min(self._capacity, self._delivery.bits_per_s)
         self._floored_s = self._floored_s + elapsed_s if self._estimate <= FLOOR * self._capacity else 0.0
@@ -378,7 +386,7 @@ class RateController:
 
     def _update_bandwidth(self, elapsed_s: float, is_clear: bool) -> None:
         """Smooth the rate. It says something about the capacity only while the queue is short."""
-        share = OVERFLOW_SHARE if self._reported_s < self._overflowed_s + OVERFLOW_S else 1.0
+        share = OVERFLOW_SHARE if self._overflow_s > MIN_OVERFLOW_S else 1.0
         self._available = _approach(self._available, share * self.rate, elapsed_s / SMOOTHING_S)
         if is_clear and self.rate > self._capacity:
             self._capacity = _approach(self._capacity, self.rate, elapsed_s / SMOOTHING_S)

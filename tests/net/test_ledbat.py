@@ -109,6 +109,15 @@ def test_late_frames_are_no_overflow_if_they_are_few_or_those_of_one_partner(lat
     assert controller.bandwidth.available > 0.85 * HEADER_RATIO * 5e6
 
 
+def test_a_stall_of_the_only_partner_is_no_overflow() -> None:
+    controller = RateController()
+    for tick in range(2000):
+        controller.report("partner", 4096, 0.0, 0.04, tick / 80)
+        for number in range(80 if tick == 1000 else 0):  # Other streams report in between.
+            controller.report("partner", 4096, 0.5 if number % 8 else 0.0, 0.04, tick / 80)
+    assert controller.bandwidth.available == pytest.approx(HEADER_RATIO * controller.rate, rel=0.05)
+
+
 def test_a_latecomer_behind_the_same_router_neither_starves_nor_takes_over() -> None:
     household = Household(5e6)
     household.add_peer(*partners())
