@@ -5,8 +5,7 @@ A page marks each of them with a function of this module and the names of its re
     <!-- figure: table(exchange) -->
     <!-- end -->
 
-The text in between is replaced by the function's output and its source. It is left alone until all of its results have
-been recorded.
+The text in between is replaced by the function's output and its source.
 """
 
 from __future__ import annotations
@@ -300,7 +299,7 @@ def pages(root: Path = ROOT) -> list[Path]:
 
 
 def result_files(block: re.Match[str], root: Path = ROOT) -> list[Path]:
-    """Return the paths of a block's results, whether or not they have been recorded."""
+    """Return the paths of a block's results."""
     return [root / RESULTS / f"{name.strip()}.json" for name in block["names"].split(",")]
 
 
@@ -311,8 +310,6 @@ def generate_page(page: Path, root: Path) -> dict[Path, str]:
     def replace(block: re.Match[str]) -> str:
         function = FIGURES[block["figure"]]
         paths = result_files(block, root)
-        if not all(path.exists() for path in paths):
-            return block[0]
         records = {path: json.loads(path.read_text()) for path in paths}
         figure = function(*(each["result"] for each in records.values()))
         if isinstance(figure, Chart):

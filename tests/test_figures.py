@@ -36,16 +36,11 @@ def test_every_result_is_used() -> None:
     assert {*(ROOT / RESULTS).glob("*")} <= {path for block in blocks() for path in figures.result_files(block)}
 
 
-def test_a_figure_without_a_recorded_result_says_so() -> None:
-    for block in blocks():
-        if not all(path.exists() for path in figures.result_files(block)):
-            assert "not been recorded" in block["text"], block["marker"]
-
-
 def test_a_block_is_replaced_once_its_result_is_recorded(tmp_path: Path) -> None:
     page = tmp_path / "README.md"
     page.write_text("Before\n<!-- figure: table(codec) -->\nold\n<!-- end -->\nAfter\n")
-    assert not figures.updated_files(tmp_path)
+    with pytest.raises(FileNotFoundError, match=r"codec\.json"):
+        figures.updated_files(tmp_path)
 
     columns = {"codec": ("name", ""), "time s": ("s", ".1f"), "unused": ("other", "d")}
     report = Report("5 parameters", columns, [{"name": "a|b", "s": 1.26}, {"name": "c"}], ["a note"], ["too slow"])
