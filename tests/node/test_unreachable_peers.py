@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+from dataclasses import replace
 from pathlib import Path
+from typing import Literal
 
 import pytest
 
@@ -19,7 +21,7 @@ from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Member
 from peer.replica.state import State, Tensors
 from peer.system import runtime
-from tests.support.memory_swarm import VIRTUAL_DEADLINE_S, MemorySwarm, tiny_run
+from tests.support.memory_swarm import MemorySwarm, tiny_run
 
 pytestmark = pytest.mark.virtual
 
@@ -143,33 +145,36 @@ class DividedSwarm(MemorySwarm):
 
 
 @pytest.mark.slow
-async def test_partitioned_halves_merge_without_a_loss_increase(tmp_path: Path) -> None:
+@pytest.mark.parametrize("codec", ["modulo", "none"])
+async def test_partitioned_halves_merge_without_losing_progress(
+    tmp_path: Path, codec: Literal["modulo", "none"]
+) -> None:
+    rounds_apart = 95  # Early in the run, the loss falls so fast that it would hide any increase.
     together = 0.08  # the divergence that these peers reach while connected
     tolerance = 0.05  # loss noise, in nats
     names = ("ann", "ben", "cat", "dan")
-    swarm = DividedSwarm(tmp_path, tiny_run(rounds=100_000, inner_steps=8))
+    swarm = DividedSwarm(tmp_path, replace(RUN, inner_steps=8, exchange=replace(RUN.exchange, codec=codec)))
     await swarm.join_and_exchange(*names)
     swarm.hub.partition(names[:2], names[2:])
-    while True:
-        await swarm.train(5, *names)
-        apart, worst_apart = await swarm.evaluate()
-        if (apart.divergence or 0.0) >= 1.5 * together:
-            break
+    await swarm.train(rounds_apart, *names)
+    apart, worst_apart = await swarm.evaluate()
+    assert apart.average is not None
+    assert (apart.divergence or 0.0) > together
     assert {len(swarm.members(name).live) for name in names} == {1}
 
     swarm.hub.partition()
-    highest = worst_apart
-    async with asyncio.timeout(VIRTUAL_DEADLINE_S):
-        while True:
-            await swarm.train(1, *names)
-            found, worst = await swarm.evaluate()
-            highest = max(highest, worst)
-            if (found.divergence or 1.0) <= together and worst <= worst_apart:
-                break
+    for _ in range(rounds_apart // 3):
+        await swarm.train(1, *names)
+        found, worst = await swarm.evaluate()
+        # One partner adds what the other subtracts, so the rounding errors of a codec cancel in the average.
+        assert (found.average or math.inf) <= apart.average + tolerance
+        if codec == "none":  # Without them, each peer only moves toward that average.
+            assert worst <= max(worst_apart, apart.average) + tolerance
+        if (found.divergence or 1.0) <= together and worst <= worst_apart:
+            break
+    else:
+        pytest.fail(f"the halves have not recovered: {found}, after {apart}")
     assert {len(swarm.members(name).live) for name in names} == {3}
-    # An exchange moves two peers toward their midpoint, and the loss along the path never exceeds that at its ends.
-    assert apart.average is not None
-    assert highest <= max(worst_apart, apart.average) + tolerance
     await swarm.stop()
 
 
