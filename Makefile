@@ -62,7 +62,7 @@ test-portable: $(VENV)/installed-dev
 
 # Real daemons keep training while a test waits for them, so they would slow down the tests that only compute.
 test-all: lint
-	@$(MAKE) --no-print-directory -j 1 test-all-virtual test-all-realtime test-all-serial
+	@$(MAKE) --no-print-directory -j 1 test-all-realtime test-all-serial test-all-virtual
 
 test-all-virtual: $(VENV)/installed-dev
 	$(PYTEST) -n 2 --dist worksteal -m 'not realtime' --hypothesis-profile=full
