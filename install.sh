@@ -5,7 +5,7 @@ set -eu
 
 # `make docs` writes these two lines.
 repository=https://git.example/peerloom
-ref=main
+ref=v0.7.0
 
 uv_version=0.14.0
 python_version=3.11
