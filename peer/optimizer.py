@@ -59,7 +59,7 @@ class Progress:
         total_steps: Number of inner steps that this peer has taken in the run, including those before a restart.
         round_s: Duration of a round in seconds.
         step_s: Typical duration of an inner step in seconds, or 0 before the first step.
-        work: Estimated total work done by all peers since the run began.
+        work: The work of all peers that has reached this peer's model.
         budget: Total work after which the run ends, or None if there is no such limit.
         work_per_s: Throughput of this peer, in units of work per second.
         others_per_s: Combined throughput of the other peers, in units of work per second.
@@ -163,7 +163,7 @@ class Optimizer(torch.optim.Optimizer):
         self._frozen_guard = FrozenGuard(model, state.fixed.keys())
         if isinstance(offload, bool):
             offload = {"anchor": state.weights} if offload else {}
-        self._replica = replica = Replica(swarm.run, state, optimizer, offload)
+        self._replica = replica = Replica(swarm.run, state, optimizer, offload, peer_id=swarm.peer_id)
         swarm.info.model = swarm.info.model or type(model).__name__
         swarm.info.parameters = sum(each.numel() for each in model.parameters())
         replica.state_hooks.append(self._collect_extra_state)
@@ -362,7 +362,7 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def completed(self) -> float:
-        """The completed fraction of the run, from 0 to 1. All peers agree on it."""
+        """The completed fraction of the run, from 0 to 1. Peers agree on it, apart from the work in transit."""
         return self._replica.clock.completed
 
     def schedule_position(self) -> float:

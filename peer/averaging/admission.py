@@ -213,7 +213,7 @@ class AuxiliaryAdmission(Admission):
         if self._replica.revision == revision:  # The report concerns a state that has not been replaced since.
             if reporters > 1:
                 self._replica.drop_fallback()
-            self._replica.follow_progress(report.round, report.tokens, report.is_done)
+            self._replica.follow_progress(report.round, report.is_done)
             self._replica.follow_momentum(report.lag_s)
 
     def _is_greedy(self, partner: str) -> bool:

@@ -54,6 +54,7 @@ from peer.net.ledbat import Bandwidth
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary
 from peer.net.records.token_count import partner_pull
+from peer.net.records.work_counter import WorkCounter
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Abort, Answer, Inquiry, Message, Offer
 from peer.replica.auxiliary import auxiliary_weight
@@ -145,7 +146,7 @@ class Averager:
         self._stats = ExchangeStats(events)
         self._errors = ErrorAlarm(events)
         self._outcomes = FIFOCache[bytes, bool](MAX_OUTCOMES)
-        self._deltas = DeltaQueue(replica, self._stats, random.Random(runtime.rng().randbytes(16)))
+        self._deltas = DeltaQueue(replica, self._stats, self._model.count, random.Random(runtime.rng().randbytes(16)))
         self._random = random.Random(members.peer_id)
         self._open = OpenExchanges(members, replica, self.trust, self._deltas, self._model.count, self._random)
         self.matchmaker = Matchmaker(members, replica, self._stats, self._open, self._random)
@@ -342,7 +343,8 @@ class Averager:
         exchange.declined = check_answer(offer, answer)
         if exchange.declined is None:
             is_free = set(answer.slices) <= set(self._open.free_slices(except_for=[exchange]))
-            self._begin(exchange, answer, offer.summary.work_weight, answer.work_weight)
+            protocol = self._begin(exchange, answer, offer.summary.work_weight, answer.work_weight)
+            protocol.partner_work = WorkCounter.from_wire(answer.counter)
             self.pacer.record_offer(len(answer.slices))
             if not is_free:  # Another offer has taken the slices in the meantime.
                 exchange.abandon(BUSY)
@@ -402,7 +404,8 @@ class Averager:
             swapped=should_swap(offer, self.pacer.allowance),
         )
         answer.one_bit = answer.swapped and self._admission.choose_one_bit(offer)
-        self._begin(exchange, answer, own.work_weight, other.work_weight)
+        protocol = self._begin(exchange, answer, own.work_weight, other.work_weight)
+        answer.counter.CopyFrom(protocol.own_work.to_wire())
         self._open.add(exchange)
         answer.retry_after_ms = int(1000 * self._admission.retry_after_s(partner, offer, None))
         return answer, exchange
@@ -423,8 +426,8 @@ class Averager:
 
     # ------------------------------------------------------------------ from the accepted offer to the delta
 
-    def _begin(self, exchange: Exchange, answer: Answer, own_weight: float, claimed_weight: float) -> None:
-        """Start the protocol of an accepted exchange."""
+    def _begin(self, exchange: Exchange, answer: Answer, own_weight: float, claimed_weight: float) -> ExchangeProtocol:
+        """Start the protocol of an accepted exchange, and return it."""
         exchange.pull = partner_pull(own_weight, self._cap_weight(exchange, claimed_weight))
         exchange.slices = slices = list(answer.slices)
         exchange.revision = self._replica.status.revision
@@ -435,9 +438,11 @@ class Averager:
         exchange.protocol = ExchangeProtocol(
             is_initiator, layout, exchange.exchange_id, exchange.check_norm, answer.swapped
         )
+        exchange.protocol.own_work = self._replica.state.counter.select(slices, self._model.count)
         exchange.is_encoder = exchange.protocol.is_encoder
         self._reserve(exchange, len(slices) * self._model.slice_bytes)
         self._open.hold(exchange)
+        return exchange.protocol
 
     def _cap_weight(self, exchange: Exchange, claimed: float) -> float:
         """Return the partner's work weight. That of an auxiliary peer follows from the members', not from a speed."""

@@ -56,6 +56,7 @@ class DeltaQueue:
     Args:
         replica: The replica to which the deltas are applied.
         stats: Holds the trust in each partner.
+        slices: Number of slices of the model.
         generator: Chooses the parts of a delta that are measured. Partners must not be able to predict its output.
 
     Attributes:
@@ -63,11 +64,12 @@ class DeltaQueue:
         fault: The exception raised while applying a delta, if any. Running out of memory is not a fault.
     """
 
-    def __init__(self, replica: Replica, stats: ExchangeStats, generator: random.Random) -> None:
+    def __init__(self, replica: Replica, stats: ExchangeStats, slices: int, generator: random.Random) -> None:
         self.pending: list[Exchange] = []
         self.fault: BaseException | None = None
         self._replica = replica
         self._stats = stats
+        self._slices = slices
         self._size = sum(weight.numel() for weight in replica.state.weights.values())
         self._clipper = DeltaClipper()
         self._random = generator
@@ -93,6 +95,8 @@ class DeltaQueue:
         exchange.trust = self._stats.trust.trust(exchange.partner)
         self.pending.append(exchange)
         delta, step = exchange.delta, self._replica.status.step
+        assert exchange.protocol is not None
+        work = exchange.protocol.partner_work
 
         def apply() -> None:
             replica, began_s = self._replica, runtime.monotonic()
@@ -104,6 +108,8 @@ class DeltaQueue:
             batches = range(len(delta.layout.batches))
             sample = delta.take_sample(self._random.sample(batches, len(batches))) if is_measured else None
             replica.add_delta(delta, exchange.factor)
+            if exchange.trust:
+                replica.count_exchange(work, exchange.slices, self._slices)
             if sample is not None:
                 slope = math.nan
                 # An older gradient has already changed the weights from which the delta was computed.

@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 
 from peer.errors import ProtocolError, Refusal, refusal_from_peer
-from peer.net.records.summary import StateSummary, check_partner
+from peer.net.records.summary import StateSummary, check_lag, check_partner
 from peer.net.version import check_protocol
 from peer.net.wire.peer_pb2 import Answer, Offer
 
@@ -53,7 +53,7 @@ def check_offer(offer: Offer, run_id: str, own: StateSummary, max_lag: int, slic
         return Refusal(error.reason, error.detail)
     if fault := _find_fault(offer, slices):
         return Refusal("malformed", f"the offer is malformed: {fault}; upgrade the initiator")
-    return check_partner(own, other) or _check_lag(own.round, other.round, max_lag)
+    return check_partner(own, other) or check_lag(own, other, max_lag)
 
 
 def _find_fault(offer: Offer, slices: int) -> str | None:
@@ -66,14 +66,6 @@ def _find_fault(offer: Offer, slices: int) -> str | None:
     if not _is_subset(offer.slices, range(slices)) or not 0 < offer.max_slices <= len(offer.slices):
         return f"it must list at least max_slices distinct slices from 0 to {slices - 1}"
     return None
-
-
-def _check_lag(own: int, other: int, max_lag: int) -> Refusal | None:
-    if abs(other - own) <= max_lag:
-        return None
-    side = "this peer" if other > own else "the initiator"
-    detail = f"the offer is for round {other}, but this peer is at {own} (max_lag is {max_lag}); {side} has to catch up"
-    return Refusal("lag", detail)
 
 
 def check_answer(offer: Offer, answer: Answer) -> Refusal | None:

@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection
 from functools import partial
-from statistics import median_low
 
 from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.pacing import Pacer, SweepTimer
 from peer.membership.member_list import MemberList
 from peer.net.records.summary import NON_IID_ADVICE
-from peer.net.records.token_count import plausible_speeds
 from peer.replica.replica import Replica
 from peer.system import runtime
 from peer.system.units import duration, rate
@@ -19,14 +17,17 @@ from peer.system.units import duration, rate
 OBSERVE_S = 1.0
 """Interval at which the replica is told about the swarm."""
 
-MIN_RELATIVE_SPEED = 0.01
-"""Ratio of this peer's training speed to the median speed of the other peers below which an alarm is raised."""
+MIN_REPORTED_WEIGHT = 0.5
+"""A distrusted partner is not reported if its work weight is below this fraction of this peer's.
+
+An honest slow peer trails the fast ones, so its deltas may raise their loss. They are discarded all the same.
+"""
 
 MAX_SWEEP_ROUNDS = 10
 """Number of rounds needed to exchange the whole model once, above which an alarm is raised."""
 
 REPORTED_EXCESS = 2.0
-"""A peer is reported if it claims a speed that is this many times as high as the one that counts."""
+"""A peer is reported if it claims a speed that is this many times as high as the run's `max_speed`."""
 
 
 class SwarmObserver:
@@ -64,7 +65,7 @@ class SwarmObserver:
             self._observe_swarm(suspects)
             if (round := self._replica.status.round) != checked_round:
                 checked_round = round
-                self._check_contribution()
+                self._check_upload()
                 self._check_partners()
             await asyncio.sleep(OBSERVE_S)
 
@@ -84,40 +85,23 @@ class SwarmObserver:
             replica.queue.send("mixing", partial(replica.observe_mixing, sweep_s, self._stats.divergence.median))
 
     def _check_partners(self) -> None:
-        # Those who have finished report no speed, next to which any speed would look excessive.
-        live = [each for each in self._members.trainers if each.claims.tokens_per_s != 0]
-        outliers: set[str] = set()
-        # A peer can overstate its speed in its record, which spends the budget, or in its work weight.
-        for own, claims in (
-            (self._replica.clock.work_per_s, [each.claims.tokens_per_s for each in live]),
-            (self._replica.work_weight**2, [each.summary.work_weight**2 for each in live]),
-        ):
-            if not own or len(live) < 2 or self._replica.is_auxiliary:
-                continue
-            counted = plausible_speeds(own, claims, self._run.exchange.max_speed)
-            for member, claim, speed in zip(live, claims, counted, strict=True):
-                if (claim or 0.0) > REPORTED_EXCESS * speed:
-                    outliers.add(member.peer_id)
+        replica = self._replica
+        trainers = self._members.trainers
+        # A peer can overstate its speed in its record, which sets the step size, or in its work weight.
+        speeds = {each.peer_id: max(each.claims.tokens_per_s or 0.0, each.summary.work_weight**2) for each in trainers}
+        outliers = {name for name, speed in speeds.items() if speed > REPORTED_EXCESS * replica.max_speed}
+        min_weight = MIN_REPORTED_WEIGHT * replica.work_weight
+        trailing = {each.peer_id for each in trainers if each.summary.work_weight < min_weight}
         online = {each.peer_id for each in self._members.live}
-        may_differ = online & self._stats.trust.distrusted and not self._run.exchange.non_iid
+        harmful = online & self._stats.trust.distrusted - trailing
+        may_differ = harmful and not self._run.exchange.non_iid
         advice = ". ".join(filter(None, [NON_IID_ADVICE if may_differ else "", self._block_advice]))
-        self._stats.report_distrusted(online, advice, outliers)
+        self._stats.report_distrusted(online, harmful, outliers, advice)
 
-    def _check_contribution(self) -> None:
-        """Raise an alarm if this peer trains too slowly to contribute or uploads too little for the model size."""
-        unit, live = self._run.unit, self._members.live
-        speeds = [each.claims.tokens_per_s for each in live if each.claims.tokens_per_s]
-        clock = self._replica.clock
-        # Unlike the claimed speed, the speed of a typical step does not depend on pauses of the training loop.
-        if speeds and clock.is_speed_known and (own := clock.work_per_s) and not self._run.exchange.equal_weights:
-            typical = median_low(speeds)
-            detail = (
-                f"this peer is too slow to contribute ({own:.3g} {unit}/s, compared with a median of {typical:.3g}); "
-                "use a GPU, or join a run with a smaller model"
-            )
-            self._stats.check_minimum("slow-device", own / typical, MIN_RELATIVE_SPEED, detail)
+    def _check_upload(self) -> None:
+        """Raise an alarm if this peer uploads too little for the model size."""
         round_s = self._run.round_seconds or self._replica.status.round_s
-        if live and self._pacer.is_allowance_known and round_s:
+        if self._members.live and self._pacer.is_allowance_known and round_s:
             sweep_s = self._pacer.idle_sweep_s
             detail = (
                 f"this peer needs {duration(sweep_s)} to exchange the model once, so most of its work is lost. Allow "

@@ -126,13 +126,16 @@ class ExchangeStats:
             self._alarms ^= {what}
             self._log(Alarm(what, is_on, detail if is_on else f"the {what} alarm has been cleared"))
 
-    def report_distrusted(self, live: Set[str], advice: str, outliers: Set[str] = frozenset()) -> None:
+    def report_distrusted(self, live: Set[str], harmful: Set[str], outliers: Set[str], advice: str) -> None:
         """Raise, update or clear the alarm that lists the live partners that are distrusted or banned.
 
-        `outliers` are the peers whose speed claims are far above the cap.
+        The deltas of the `harmful` ones raise the loss, and the `outliers` claim speeds far above the run's bound.
         """
-        reasons = dict.fromkeys(outliers, "it claims to be far faster than the others, so only part of its work counts")
-        reasons |= dict.fromkeys(live & self.trust.distrusted, "its deltas raise the training loss and are discarded")
+        too_fast = (
+            "it claims to be far faster than the run allows (if it is, raise that with: peer run amend --max-speed)"
+        )
+        reasons = dict.fromkeys(outliers, too_fast)
+        reasons |= dict.fromkeys(harmful, "its deltas raise the training loss and are discarded")
         for partner in live:
             if self.table.backoff(partner).offenses >= OFFENSES_UNTIL_BAN:
                 reasons[partner] = "it keeps sending invalid data and is banned"

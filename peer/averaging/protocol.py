@@ -32,6 +32,7 @@ from peer.averaging.delta import Batch, Delta, ExchangeLayout
 from peer.averaging.pacing import ArrivalTimer
 from peer.errors import ProtocolError, Refusal, refusal_from_peer
 from peer.net.ledbat import MAX_FRAME_BYTES
+from peer.net.records.work_counter import WorkCounter
 from peer.net.wire.peer_pb2 import Abort, Ack, Commit, Done, Frame, Message
 
 
@@ -111,6 +112,8 @@ class ExchangeProtocol:
         received_bytes: Payload bytes received so far.
         acked_bytes: Payload bytes that the partner has acknowledged so far.
         download: The longest part of an incoming leg whose arrival has been timed, as (bytes, seconds).
+        own_work: The work in this peer's copy of the slices. The initiator sends it with Commit.
+        partner_work: The work in the partner's copy. The initiator takes it from the answer to its offer.
     """
 
     def __init__(
@@ -131,6 +134,7 @@ class ExchangeProtocol:
         self.received_bytes = 0
         self.acked_bytes = 0
         self.download = (0, 0.0)
+        self.own_work = self.partner_work = WorkCounter()
         self._own_legs = (2,) if self.is_encoder else (1, 3)
         self._seed = seed
         self._check_norm = check_norm
@@ -208,7 +212,7 @@ class ExchangeProtocol:
             return Message(frame=Frame(payload=payload))
         if self.state is ExchangeState.INITIATING and self._is_delta_shared:
             self._advance(Event.COMMIT_SENT)
-            return Message(commit=Commit())
+            return Message(commit=Commit(counter=self.own_work.to_wire()))
         return None
 
     # ------------------------------------------------------------------ receiving
@@ -231,6 +235,7 @@ class ExchangeProtocol:
         elif event is Event.COMMIT:
             if not self._is_delta_shared:
                 raise ProtocolError("truncated", "the initiator committed before the last leg")
+            self.partner_work = WorkCounter.from_wire(message.commit.counter)
             self._control.append(Message(done=Done()))
         elif event is Event.ABORT:
             self.refusal = refusal_from_peer(message.abort.reason, message.abort.detail)

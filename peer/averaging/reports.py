@@ -27,7 +27,6 @@ class Report(NamedTuple):
     """A member's progress, the lag of its outer momentum, and the partners that it accuses of harmful deltas."""
 
     round: int
-    tokens: int
     is_done: bool
     lag_s: float
     accused: frozenset[str] = frozenset()
@@ -37,7 +36,7 @@ class Report(NamedTuple):
         """Return the report in an offer, with all values within bounds."""
         lag_s = min(offer.lag_s, MAX_LAG_S) if offer.lag_s > MIN_LAG_S else MIN_LAG_S
         accused = frozenset(each[:32] for each in offer.accused[:DEGREE])
-        return cls(summary.round, summary.tokens, summary.is_done, lag_s, accused)
+        return cls(summary.round, summary.is_done, lag_s, accused)
 
 
 def median_report(reports: Sequence[Report]) -> Report:

@@ -25,7 +25,7 @@ _REASON_GROUPS = {
     "connection lost": ("lost", "in-doubt"),
     "timed out": ("silent", "late"),
     "too many rounds apart": ("lag",),
-    "one model outdated": ("quality", "rollback"),
+    "one model outdated": ("rollback",),
     "peer not admitted": ("ticket", "blocked", "uninvited", "banned", "identity"),
     "suspected by the auxiliary peer": ("suspected",),
     "different version": ("protocol",),

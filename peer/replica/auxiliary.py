@@ -8,7 +8,7 @@ auxiliary peer therefore takes outer steps with a momentum of 1: it continues an
 only have to correct its course. The swarm's mean then moves as fast as it does without it.
 
 It also keeps the run while the members are away, although it cannot measure a loss. While it relies on a single member,
-it therefore keeps a `Fallback`, and advances from there only as far as the time allows.
+it therefore keeps a `Fallback`, and its round advances from there only as far as the time allows.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import torch
 from peer.net.records.fingerprint import Projection
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary
-from peer.net.records.token_count import MAX_GROWTH, MIN_ROUNDS, MIN_WORK_WEIGHT, bound_weight, plausible_speeds
+from peer.net.records.token_count import MIN_ROUNDS, MIN_WORK_WEIGHT, bound_weight
 from peer.replica.outer_rule import OUTER_STEPS_PER_LAG
 from peer.replica.outer_step import local_update_norm, outer_step
 from peer.replica.replica import Replica, RoundStats, WeightDelta
@@ -57,9 +57,6 @@ MIN_LAG_SWEEPS = 2.0
 LAGS_PER_SWEEP = 4
 """The round advances by at most this multiple of `max_lag` + 1 for each sweep of deltas that has been applied."""
 
-USUAL_GROWTH = 2.0
-"""Multiple of the swarm's mean speed at which one member can spend more than half of the remaining token budget."""
-
 FALLBACK_KEY = "peer.fallback"
 """Key of the fallback in `State.extra`."""
 
@@ -74,7 +71,6 @@ class Fallback(NamedTuple):
 
     source: str
     round: int
-    tokens: int
     time_s: float
 
 
@@ -139,18 +135,16 @@ class AuxiliaryReplica(Replica):
         return Claims(tokens_per_s=0.0, state=self.summary)
 
     def cap_weight(self, claimed: float) -> float:
-        """Return the weight that a partner gets. It is at most the largest plausible weight of any member."""
+        """Return the weight that a partner gets. It is at most the largest weight that any member has published."""
         return min(super().cap_weight(claimed), self._max_partner_weight)
 
     def observe_swarm(self, sample: Sequence[Member], peers: int, idle: Collection[str] = ()) -> None:
         """Derive this peer's weight from the records of the members. See `Replica.observe_swarm` for the arguments."""
         self._frozen = [each.summary.fingerprint.frozen for each in sample if each.summary.fingerprint]
-        exchange = self.run.exchange
-        if claims := [
-            exchange.cap_weight(each.summary.work_weight) ** 2 for each in sample if each.peer_id not in idle
-        ]:
-            weights = [math.sqrt(each) for each in plausible_speeds(median_low(claims), claims)]
-            total = peers * len(claims) / len(sample) * fmean(weights)
+        self._peers = peers
+        claims = [each.summary.work_weight for each in sample if each.peer_id not in idle]
+        if weights := list(map(super().cap_weight, claims)):
+            total = peers * len(weights) / len(sample) * fmean(weights)
             member_sweep_s = median_low([each.claims.sweep_s for each in sample if each.claims.sweep_s] or [0.0])
             weight = auxiliary_weight(total, max(weights), member_sweep_s / self.sweep_s)
             # After the warm-up, each sweep adds one member to a running mean.
@@ -161,7 +155,7 @@ class AuxiliaryReplica(Replica):
     def fallback(self) -> Fallback | None:
         """The model to return to, or None if the present one does not rest on the word of one member."""
         saved = self.state.extra.get(FALLBACK_KEY)
-        return Fallback(*saved) if saved else None
+        return Fallback(saved[0], saved[1], saved[-1]) if saved else None
 
     def back_up(self, sole_source: str | None = None) -> None:
         """Keep the weights, unless they already rest on the word of `sole_source`. See `Replica.back_up`."""
@@ -180,35 +174,29 @@ class AuxiliaryReplica(Replica):
         self.state.extra.pop(FALLBACK_KEY, None)
 
     def allows_claim(self, member: str, claim: StateSummary) -> bool:
-        """Return whether one member may have made the claimed progress while this peer has seen nobody else."""
-        return self._limit(self._fallback_for(member), claim.round, claim.tokens) == (claim.round, claim.tokens)
+        """Return whether one member may have reached the claimed round while this peer has seen nobody else."""
+        return claim.round <= self._max_round(self._fallback_for(member), claim.tokens)
 
     def _fallback_for(self, member: str) -> Fallback:
         if (fallback := self.fallback) is not None and fallback.source == member:
             return fallback
-        return Fallback(member, self.state.round, self.state.tokens, self._followed_s)
+        return Fallback(member, self.state.round, self._followed_s)
 
-    def _limit(self, fallback: Fallback, round: int, tokens: int) -> tuple[int, int]:
-        """Return as much of one member's round and token count as is plausible since the fallback."""
-        budget = self.clock.budget or math.inf
-        shortened = int(MIN_ROUNDS * min(1.0, tokens / budget))
-        round = min(round, fallback.round + shortened + self.limits.max_rounds(runtime.time() - fallback.time_s))
-        if fallback.round <= self.limits.max_lag:  # The speed of the swarm is not known yet.
-            return round, tokens
-        usual = fallback.tokens / fallback.round * (abs(round - fallback.round) + 1)
-        gain = max(USUAL_GROWTH * usual, min(MAX_GROWTH * usual, (budget - fallback.tokens) / 2))
-        return round, min(tokens, fallback.tokens + int(gain))
+    def _max_round(self, fallback: Fallback, tokens: int) -> int:
+        """Return the highest round that one member can have reached since the fallback, with a given count."""
+        shortened = int(MIN_ROUNDS * min(1.0, tokens / (self.clock.budget or math.inf)))
+        return fallback.round + shortened + self.limits.max_rounds(runtime.time() - fallback.time_s)
 
-    def follow_progress(self, round: int, tokens: int, is_done: bool) -> None:
-        """Advance toward the members' progress as far as the weights have, and be done while their loops have ended."""
+    def follow_progress(self, round: int, is_done: bool) -> None:
+        """Advance toward the members' round as far as the weights have, and be done while their loops have ended."""
         clock = self.clock
         before = self.status
         if not before.has_run_ended:
             if self._earned_rounds > 0:
                 round = min(round, clock.rounds)
                 if (fallback := self.fallback) is not None:
-                    round, tokens = self._limit(fallback, round, tokens)
-                clock.follow(round, tokens)
+                    round = min(round, self._max_round(fallback, self.state.tokens))
+                clock.follow(round)
                 self._earned_rounds -= clock.round - before.round
                 self._followed_s = runtime.time()
             clock.has_loop_ended = is_done
@@ -255,6 +243,7 @@ class AuxiliaryReplica(Replica):
     def end_round(self) -> RoundStats:
         """Return the statistics of the round that `follow_progress` has ended."""
         self.has_new_round = False
+        self._settle_work()
         return RoundStats(0, math.nan, 0.0, 0, self.clock.round_s, local_update_norm(self.state), 0)
 
     def _project_frozen(self) -> Projection:

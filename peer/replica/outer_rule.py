@@ -43,6 +43,12 @@ RESPONSE_PER_SWEEP = 0.25
 MIN_ERROR, MAX_ERROR = 0.25, 2.0
 """In each sweep, f is multiplied by this power of target / divergence. The ratio is limited to this range."""
 
+MAX_SPEED_RATIO = 4.0
+"""A peer raises its learning rate to match at most this multiple of the top speed outside the fastest quarter of peers.
+
+One peer's claim could otherwise give the whole swarm the highest learning rate.
+"""
+
 MAX_SHORT_RUN_DECAY = 4.0
 """Largest factor by which the weight decay grows in a run that is shorter than the one it was tuned for."""
 
@@ -79,7 +85,9 @@ class SwarmSpeeds:
         fastest = max(own, *sample)
         total = (own + peers * fmean(sample)) / fastest
         total_weight = (math.sqrt(own) + peers * fmean(map(math.sqrt, sample))) / math.sqrt(fastest)
-        return cls(max(1.0, total), max(1.0, total_weight), max(1.0, min(1.0, batch_ratio) * fastest / own))
+        speeds = sorted(filter(None, [own, *sample]))
+        matched = min(fastest, MAX_SPEED_RATIO * speeds[3 * len(speeds) // 4 - 1])
+        return cls(max(1.0, total), max(1.0, total_weight), max(1.0, min(1.0, batch_ratio) * matched / own))
 
     @property
     def growth(self) -> float:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from copy import deepcopy
@@ -23,8 +24,9 @@ from peer.net.records.fingerprint import Fingerprint, Projection
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary, WeightsStatus
-from peer.net.records.token_count import MAX_STEP_RATIO, plausible_speeds
+from peer.net.records.token_count import MAX_TOKENS, bound_speeds, bound_weight
 from peer.net.records.validation import Validation
+from peer.net.records.work_counter import WorkCounter
 from peer.replica.outer_rule import OUTER_STEPS_PER_LAG, Conditions, OuterSettings, SwarmSpeeds, adapt
 from peer.replica.outer_step import local_update_norm, momentum_of, outer_step
 from peer.replica.projection import find_frozen, project_frozen, project_weights
@@ -56,6 +58,9 @@ Offload = Mapping[str, Collection[str]]
 
 MIN_SCHEDULED_SHARE = 0.8
 """A loop that ends before this fraction of a run with a learning rate schedule causes a warning."""
+
+SPREADING_SWEEPS = 4
+"""Work counts as recent for `max_lag` rounds and this many sweeps, in which gossip carries it to the other peers."""
 
 logger = logging.getLogger(__name__)
 
@@ -99,6 +104,7 @@ class Replica:
         optimizer: The inner optimizer. See `peer.lm.optim` for the optional methods that it can implement.
         offload: The state to offload to the CPU.
         now: Function that returns virtual time in seconds (see `RoundClock`).
+        peer_id: The id under which this replica's steps are counted.
 
     Attributes:
         step_hooks: Functions that are called after each inner step, while its gradients are available.
@@ -123,7 +129,9 @@ class Replica:
         optimizer: torch.optim.Optimizer,
         offload: Offload | None = None,
         now: Callable[[], float] | None = None,
+        peer_id: str = "",
     ) -> None:
+        self._peer_id = peer_id
         self.run = run
         self.state = state
         self.optimizer = optimizer
@@ -159,8 +167,9 @@ class Replica:
         self._speeds = SwarmSpeeds()
         self._others: list[Machine] = []
         self._last_round: RoundStats | None = None
-        # A token count that a majority of peers have reached, and the state revision for which it was computed.
-        self._min_tokens = (0, 0)
+        self._peers = 0
+        self._recent_counts = deque[tuple[int, int]]()  # the recent rounds, and the token count at the end of each
+        self._counted_until_s = -math.inf  # how far the partners' work has used up the time, at the highest speed
         self._initial_inner = {
             slot: {
                 name: each.cpu().clone() if isinstance(each, Tensor) else deepcopy(each) for name, each in named.items()
@@ -240,7 +249,8 @@ class Replica:
     def follow_round(self, round: int) -> None:
         """Advance the round of a replica whose loop has ended. Its anchor follows, as it takes no outer steps."""
         outer_step(self.state, gain=1.0, rate=1.0, scratch=self._scratch)
-        self.clock.set_round(max(self.state.round, min(round, self.clock.rounds)), self.state.tokens)
+        self.clock.set_round(max(self.state.round, min(round, self.clock.rounds)))
+        self._settle_work()
         self._notify()
 
     @profiled("fingerprint")
@@ -341,9 +351,44 @@ class Replica:
             self._losses = []
         if loss is not None:
             self._losses.append(loss.detach() if isinstance(loss, Tensor) else float(loss))
-        min_tokens, revision = self._min_tokens
-        self.clock.count_step(work, min_tokens if revision == self.revision else 0)
+        seconds = self.clock.count_step(work)
+        # The partners would not believe more, and a peer whose count ran ahead of theirs would split the run.
+        believed = min(work, self.max_speed * max(seconds, self.clock.step_s))
+        self.state.counter = self.state.counter.add(self._peer_id, math.ceil(believed))
         self.weights_status = "trained"
+
+    def count_exchange(self, work: WorkCounter, slices: Sequence[int], slice_count: int) -> None:
+        """Count the work that a delta has brought, as fast as the other peers could have done it at `max_speed`.
+
+        See `WorkCounter.merge` for the arguments.
+        """
+        state = self.state
+        now_s = self.clock.now()
+        max_per_s = max(1, self._peers) * self.max_speed
+        since_s = max(self._counted_until_s, now_s - self._spreading_rounds * (self.clock.round_s or LIFE_S))
+        max_gain = max(0.0, now_s - since_s) * max_per_s if max_per_s < math.inf else math.inf
+        before = state.tokens
+        state.counter = state.counter.merge(work, slices, slice_count, max_gain)
+        self._counted_until_s = since_s + (state.tokens - before) / max_per_s
+
+    @property
+    def max_speed(self) -> float:
+        """See `Run.max_speed`."""
+        return self.run.max_speed(self.clock.amendment)
+
+    @property
+    def _spreading_rounds(self) -> float:
+        """Number of rounds for which work counts as recent. A peer completes at most one sweep per step."""
+        sweep_s = max(self.clock.step_s, self.sweep_s if self.sweep_s < math.inf else 0.0)
+        round_s = min(self.run.round_seconds or math.inf, self.clock.round_s or math.inf)
+        return self.limits.max_lag + max(1.0, SPREADING_SWEEPS * sweep_s / round_s)
+
+    def _settle_work(self) -> None:
+        """Update `State.settled_tokens` at the end of a round."""
+        state = self.state
+        self._recent_counts.append((state.round, state.tokens))
+        while self._recent_counts[0][0] <= state.round - self._spreading_rounds:
+            _, state.settled_tokens = self._recent_counts.popleft()
 
     @property
     def lr_factor(self) -> float:
@@ -398,6 +443,7 @@ class Replica:
             norm = local_update_norm(state)
         stats = RoundStats(clock.steps, float(losses.nanmean()), lr, clock.work, seconds, norm, self.optimizer_bytes)
         clock.next_round()
+        self._settle_work()
         self._last_round = stats
         self._notify()
         return stats
@@ -445,6 +491,7 @@ class Replica:
             fingerprint=self._fingerprint,
             start_s=state.start_s,
             rejected=self._rejected,
+            recent_tokens=min(max(0, state.tokens - state.settled_tokens), MAX_TOKENS),
         )
 
     def record_rejected(self, rejected: tuple[str, ...]) -> None:
@@ -454,7 +501,7 @@ class Replica:
     @property
     def work_weight(self) -> float:
         """The weight of this peer when models are averaged, which follows from its recent work per second."""
-        return self.run.exchange.work_weight(self.outer.speed_scale * self.clock.recent_work_per_s)
+        return self.cap_weight(math.sqrt(self.outer.speed_scale * self.clock.recent_work_per_s))
 
     def min_step_s(self, busy_s: float) -> float:
         """Return the shortest time between the starts of two steps that take `busy_s` (see `step_pacing`)."""
@@ -467,7 +514,7 @@ class Replica:
 
     def cap_weight(self, claimed: float) -> float:
         """Return the weight that a partner gets for the one that it reports."""
-        return self.run.exchange.cap_weight(claimed)
+        return 1.0 if self.run.exchange.equal_weights else min(bound_weight(claimed), math.sqrt(self.max_speed))
 
     @property
     def work_share(self) -> float:
@@ -513,28 +560,26 @@ class Replica:
         )
 
     def observe_swarm(self, sample: Sequence[Member], peers: int, idle: Collection[str] = ()) -> None:
-        """Update the estimate of the swarm's work.
+        """Update the speeds of the other peers, from which the step size and the forecasts follow.
 
         Args:
             sample: Records that were sampled at random from the other peers that train.
             peers: Number of other peers that train.
             idle: Ids of the peers whose work does not reach this peer, whatever they claim.
         """
-        revision = self.revision
+        self._peers = peers
         own = self.summary
         clock = self.clock
 
-        def is_partner(other: StateSummary, age_s: float = 0.0) -> bool:
+        def is_partner(other: StateSummary) -> bool:
             is_same_model = (other.generation, other.init_hash) == (own.generation, own.init_hash)
-            return is_same_model and abs(own.round - other.round) <= self.limits.max_lag + age_s / (clock.round_s or 1)
+            return is_same_model and abs(own.round - other.round) <= self.limits.max_lag + LIFE_S / (clock.round_s or 1)
 
         claims = [each.claims.tokens_per_s for each in sample]
-        speeds = plausible_speeds(clock.work_per_s, claims, self.run.exchange.max_speed)
-        # All peers have to agree on the token count, so it does not depend on whom this peer trusts.
-        counted = [speed * is_partner(each.summary, LIFE_S) for each, speed in zip(sample, speeds, strict=True)]
+        own_speed, *speeds = bound_speeds([clock.work_per_s, *claims], self.max_speed)
+        counted = [speed * is_partner(each.summary) for each, speed in zip(sample, speeds, strict=True)]
         clock.others_per_s = peers * fmean(counted or [0.0])
-        modest = plausible_speeds(clock.work_per_s, claims, self.run.exchange.max_speed, MAX_STEP_RATIO)
-        useful = [0.0 if each.peer_id in idle else speed for each, speed in zip(sample, modest, strict=True)]
+        useful = [0.0 if each.peer_id in idle else speed for each, speed in zip(sample, speeds, strict=True)]
         self._others = [
             Machine(speed, each.claims.sweep_s, peers / len(sample), (each.claims.step_work or 0.0) / speed)
             for each, speed in zip(sample, speeds, strict=True)
@@ -542,14 +587,12 @@ class Replica:
         ]
         self.useful_sweep_s = self._find_useful_sweep_s()
         batch = median_low([clock.mean_step_work, *(each.claims.step_work or clock.mean_step_work for each in sample)])
-        self._speeds = SwarmSpeeds.of(clock.work_per_s, useful, peers, clock.mean_step_work / (batch or 1.0))
+        self._speeds = SwarmSpeeds.of(own_speed, useful, peers, clock.mean_step_work / (batch or 1.0))
         if self.run.exchange.equal_weights:
             self._speeds = SwarmSpeeds(1.0 + peers, 1.0 + peers, self._speeds.slowdown)
-        working = [each.claims for each in sample if is_partner(each.summary, LIFE_S) and each.peer_id not in idle]
+        working = [each.claims for each in sample if is_partner(each.summary) and each.peer_id not in idle]
         steps_s = [(each.step_work or 0.0) / each.tokens_per_s for each in working if each.tokens_per_s]
         self._slowest_step_s = max(steps_s, default=0.0)
-        counts = [each.summary.tokens if is_partner(each.summary) else 0 for each in sample]
-        self._min_tokens = median_low([own.tokens, *counts]), revision
         clock.record_pace(self._find_typical_pace(sample, peers))
 
     def _find_typical_pace(self, sample: Sequence[Member], peers: int) -> Pace | None:
@@ -563,7 +606,7 @@ class Replica:
         speed = typical.claims.tokens_per_s or 0.0
         step_s = (typical.claims.step_work or self.clock.mean_step_work) / speed
         round_s = self.run.round_seconds or (self.run.inner_steps or 0) * step_s
-        speeds = plausible_speeds(speed, [each.claims.tokens_per_s for each in sample], self.run.exchange.max_speed)
+        speeds = bound_speeds([each.claims.tokens_per_s for each in sample], self.max_speed)
         return Pace(typical.round, typical.summary.tokens, round_s, self.clock.work_per_s + peers * fmean(speeds))
 
     # ------------------------------------------------------------------ saving and replacing the state
@@ -625,7 +668,7 @@ class Replica:
             ) from None
         copy_tensors(own.anchor, state.anchor)
         state = replace(state, origin=state.origin or own.origin)
-        for name in (*SCALARS, "validation", "extra"):
+        for name in (*SCALARS, "counter", "validation", "extra"):
             setattr(own, name, getattr(state, name))
         self.optimizer.state.clear()
         for (slot, name), value in sources.items():
@@ -636,6 +679,7 @@ class Replica:
         self.weights_status = "trained"
         self.revision += 1
         self._steps_since_outer = 0
+        self._recent_counts.clear()
         self.clock.begin_round(keep_deadline=True)
         self.reopen()
 
@@ -646,14 +690,22 @@ class Replica:
                 hook(self.state)
 
     def catch_up(self, state: State) -> None:
-        """Copy another training state, preserving this peer's own counters and its position in the dataset."""
+        """Copy another training state, preserving this peer's own totals and its position in the dataset."""
         own = self.state
         self.load_state(replace(state, step=own.step, work=own.work, shard=own.shard, extra=own.extra))
-        self.set_round(state.round, state.tokens)
+        self.set_round(state.round)
 
-    def set_round(self, round: int, tokens: int) -> None:
-        """Set the round and the token count, without changing the weights."""
-        self.clock.set_round(round, tokens)
+    def set_round(self, round: int, gap_tokens: int = 0) -> None:
+        """Move to the round of other peers, without changing the weights or their count.
+
+        Args:
+            round: The new round.
+            gap_tokens: A difference from their count that averaging is meant to close. It counts as recent work.
+        """
+        state = self.state
+        self.clock.set_round(round)
+        state.settled_tokens = min(state.settled_tokens, state.tokens - gap_tokens)
+        self._recent_counts.clear()
         self.revision += 1
         self.reopen()
 

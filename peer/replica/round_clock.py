@@ -1,4 +1,4 @@
-"""Track a replica's current round, its progress within that round, and the total work done by the swarm."""
+"""Track a replica's current round, its progress within that round, and its speed."""
 
 from __future__ import annotations
 
@@ -40,7 +40,8 @@ class RoundClock:
         work: Amount of data that this peer has processed in the current round, measured in `Run.unit`.
         step_work: Amount of data in the current step, measured in `Run.unit`.
         step_s: Median duration of the recent steps in seconds, or 0 before the first step.
-        others_per_s: Combined throughput of the other peers, in `Run.unit` per second.
+        others_per_s: Combined throughput that the other peers report, in `Run.unit` per second. It is used only to
+            predict the end of the run.
         has_loop_ended: Whether the training loop has announced that it takes no more steps.
         is_scheduled: Whether the learning rate depends on the progress of the run.
     """
@@ -57,7 +58,7 @@ class RoundClock:
         self._state = state
         self._recent_s: list[float] = []
         self._recent_work: list[int] = []
-        self._round_s = self._last_round_s = self._last_round_work = self._others_work = 0.0
+        self._round_s = self._last_round_s = self._last_round_work = 0.0
         self._due_s = 0.0
         self._others_pace: tuple[Pace, float] | None = None
         self.resume()
@@ -94,8 +95,8 @@ class RoundClock:
 
         If a fixed-duration round overruns its deadline, the next round is shortened by the length of the overrun. As a
         result, all peers complete the same number of rounds regardless of their step times. If a single step lasts for
-        several rounds and the peer is not training alone, the missed rounds are skipped. A long first step may have
-        been a pause instead, which has left the weights outdated, so it skips no more rounds than averaging bridges.
+        several rounds, the missed rounds are skipped. A long first step may have been a pause instead, which has left
+        the weights outdated, so it skips no more rounds than averaging bridges.
         """
         state, due_s = self._state, self._due_s
         state.round += 1
@@ -108,44 +109,37 @@ class RoundClock:
             if self._began_s >= due_s:
                 self._round_s = max(round_s, self.step_s)
             is_plausible = self.is_speed_known or self.step_s <= (self.limits.max_lag + 1) * round_s
-            if self.others_per_s and self.step_s > round_s and is_plausible:
+            if self.step_s > round_s and is_plausible:
                 missed = max(0, int(min(self._began_s - due_s, 2 * self.step_s) / round_s))
                 state.round = min(state.round + missed, max(state.round, self.rounds))
                 due_s = due_s + missed * round_s
             if self._began_s - due_s < MAX_LATE_ROUNDS * round_s:
                 self._due_s = min(due_s + round_s, self._due_s)
+        state.round = max(state.round, int(self._spent_rounds))
 
-    def set_round(self, round: int, tokens: int) -> None:
-        """Set the round and the token count."""
+    def set_round(self, round: int) -> None:
+        """Set the number of completed rounds."""
         self._state.round = round
-        self._state.tokens = tokens
-        self._began_tokens = tokens
+        self._began_tokens = self._state.tokens
         # Move an expired deadline forward, because the new round number already accounts for the delay.
         if (round_s := self._run.round_seconds) and self._due_s < self.now():
             self._due_s += math.ceil((self.now() - self._due_s) / round_s) * round_s
 
-    def follow(self, round: int, tokens: int) -> None:
-        """Advance to the round and the token count of other peers, in place of taking steps."""
+    def follow(self, round: int) -> None:
+        """Advance to the round of other peers, in place of taking steps."""
         state = self._state
         rounds = round - state.round
-        state.tokens = self._began_tokens = max(state.tokens, tokens)
+        self._began_tokens = state.tokens
         if rounds > 0:
             state.round = round
             self._round_s = self._run.round_seconds or self.elapsed_s / rounds
             self.begin_round()
 
-    def count_step(self, work: int, min_tokens: int = 0) -> None:
-        """Record an inner step, along with an estimate of the work done by the other peers during that step.
-
-        If the swarm's total token count is below `min_tokens`, it is increased to that value.
-        """
+    def count_step(self, work: int) -> float:
+        """Record an inner step, and return its duration in seconds."""
         state, now_s = self._state, self.now()
         seconds = now_s - self._stepped_s
         self._stepped_s = now_s
-        # Cap the elapsed time, because the process may have been suspended.
-        self._others_work += min(seconds, 2 * self.step_s) * self.others_per_s
-        others, self._others_work = divmod(self._others_work, 1)
-        state.tokens = max(state.tokens + work + int(others), min_tokens)
         state.step = state.step + 1
         state.work = state.work + work
         self.steps = self.steps + 1
@@ -154,6 +148,7 @@ class RoundClock:
         recent_s = [*self._recent_s[1 - RECENT_STEPS :], max(1e-6, seconds)]
         self.step_s = median_low(recent_s)
         self._recent_s = recent_s
+        return recent_s[-1]
 
     def record_pace(self, pace: Pace | None) -> None:
         """Record the present pace of a typical other peer, or None if there is none."""
@@ -168,8 +163,6 @@ class RoundClock:
         if not self.step_s:
             return None
         round_s = self._run.round_seconds or self.round_s
-        if not self.others_per_s:  # Only then does each round last for at least one step. See `next_round`.
-            round_s = max(round_s, self.step_s)
         own = Pace(self.round + self.fraction, self._state.tokens, round_s, self.work_per_s + self.others_per_s)
         now_s = self.now()
         return min(
@@ -260,11 +253,18 @@ class RoundClock:
         if self.has_run_ended:
             return min(1.0, self.elapsed_s / min(self.round_s, run.round_seconds or math.inf)) if self.round_s else 1.0
         if budget := self.budget:
-            share = min(budget / min(MIN_ROUNDS, self.amendment.rounds or run.rounds), budget - self._began_tokens)
-            spent = max(0, self._state.tokens - self._began_tokens) / max(1, share)
+            of_remainder = (self._state.tokens - self._began_tokens) / max(1, budget - self._began_tokens)
+            spent = max(0.0, of_remainder, self._spent_rounds - self.round)
         if run.inner_steps is not None:
             return min(1.0, max(spent, self.steps / run.inner_steps))
         return min(1.0, max(spent, 1 - (self._due_s - self.now()) / (run.round_seconds or 1.0)))
+
+    @property
+    def _spent_rounds(self) -> float:
+        """The round that the spent budget implies at least, so that a fast swarm still has `MIN_ROUNDS` rounds."""
+        rounds = min(MIN_ROUNDS, self.amendment.rounds or self._run.rounds)
+        spent = rounds * self._state.tokens / (self.budget or math.inf)
+        return min(spent, rounds, self.amendment.last_round(self._run.rounds))
 
     @property
     def round_is_over(self) -> bool:

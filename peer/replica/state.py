@@ -13,11 +13,12 @@ from torch import Tensor, nn
 
 from peer.errors import OutOfMemory
 from peer.net.records.validation import Validation
+from peer.net.records.work_counter import WorkCounter
 
 Tensors = dict[str, Tensor]
 """Mapping from parameter names to tensors, in the order in which the model defines them."""
 
-SCALARS = ("round", "step", "work", "tokens", "shard", "init_hash", "generation", "origin", "start_s")
+SCALARS = ("round", "step", "work", "settled_tokens", "shard", "init_hash", "generation", "origin", "start_s")
 """Names of the fields of `State` that are stored as JSON."""
 
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")
@@ -58,7 +59,8 @@ class State:
             never sent to other peers.
         validation: The latest validation result, which may predate the current weights.
         generation: Identifier of the latest rollback that was applied to this state, or 0 if there was none.
-        tokens: Estimated total work that all peers have contributed to this model.
+        counter: The work of each peer in these weights.
+        settled_tokens: The part of `tokens` that has had time to reach all peers that average with this one.
         origin: Projection of the initial weights (see `peer.net.records.fingerprint`), from which the distance
             trained is measured.
         start_s: Unix time at which the training of this model began, or 0 if it has not. After a rollback, it is the
@@ -80,11 +82,17 @@ class State:
     extra: dict[str, Any] = field(default_factory=dict)
     validation: Validation | None = None
     generation: int = 0
-    tokens: int = 0
+    counter: WorkCounter = field(default_factory=WorkCounter)
+    settled_tokens: int = 0
     origin: Sequence[float] = ()
     start_s: float = 0.0
     unshared: Tensors = field(default_factory=dict)
     unshared_signs: Mapping[str, int] = field(default_factory=dict)
+
+    @property
+    def tokens(self) -> int:
+        """The work of all peers in these weights, in `Run.unit`."""
+        return self.counter.total
 
     @property
     def model_tensors(self) -> Tensors:

@@ -79,6 +79,7 @@ class Amendment:
         rollback: The latest rollback.
         tokens: The new token budget. It applies only if `rounds` is set.
         start_s: Replaces the time in the run's signature. See `Run.start_s`.
+        max_speed: Overrides `ExchangeConfig.max_speed`.
     """
 
     version: int = 0
@@ -89,6 +90,7 @@ class Amendment:
     rollback: Rollback | None = None
     tokens: Annotated[int, Field(ge=1, le=MAX_TOKENS)] | None = None
     start_s: Annotated[float, Field(allow_inf_nan=False)] | None = None
+    max_speed: Annotated[float, Field(ge=1e-6, le=1e15)] | None = None
 
     @property
     def generation(self) -> int:
@@ -133,6 +135,8 @@ class Amendment:
         clauses = [self.describe_end(manifest_rounds, manifest_tokens)]
         if self.lr:
             clauses.append(f"peak learning rate {self.lr:g}")
+        if self.max_speed:
+            clauses.append(f"max_speed {self.max_speed:g}")
         if self.decay:
             clauses.append(f"final decay from round {self.decay.start}")
         if self.rollback:

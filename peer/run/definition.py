@@ -25,7 +25,7 @@ from peer.errors import ConfigError, Refusal
 from peer.net.identity import SIGNATURE_BYTES, Identity, verify
 from peer.net.join_link import JoinLink
 from peer.net.records.summary import RoundLimits
-from peer.net.records.token_count import MAX_TOKENS, MIN_ROUNDS, bound_weight
+from peer.net.records.token_count import MAX_TOKENS, MIN_ROUNDS
 from peer.net.tickets import NO_TICKET, SECRET_BYTES, make_ticket
 from peer.net.version_skew import describe_unknown_format
 from peer.run.amendment import Amendment
@@ -71,9 +71,9 @@ class ExchangeConfig:
         equal_weights: Whether to weight all peers equally when averaging, instead of favoring fast ones. Slow peers
             keep their higher learning rate, so their data counts for more. Enable this option if slow peers have data
             that fast peers do not have.
-        max_speed: Cap on each peer's self-reported speed (work per second), which determines its averaging weight and
-            its share of a token budget. Set it to the speed of the fastest device that you expect. By default, a peer
-            counts as at most twelve times as fast as most of the others.
+        max_speed: The most work per second that is believed of one peer. It bounds a peer's averaging weight, and how
+            fast a false count can spend a token budget. Set it well above the speed of the fastest machine that you
+            expect. By default, any speed is believed.
         non_iid: Whether each peer trains on different data, in which case even a delta from an honest partner may
             increase a peer's loss. Deltas are still clipped, but partners are not scored by their effect on the loss.
         max_steps_per_sweep: If set, a peer idles between its steps, so that it takes at most this many in the time in
@@ -94,14 +94,6 @@ class ExchangeConfig:
     def is_paced(self) -> bool:
         """Whether the run needs every peer's data, so that peers keep pace with each other and wait for absent ones."""
         return self.max_steps_per_sweep is not None
-
-    def work_weight(self, work_per_s: float) -> float:
-        """Return the averaging weight of a peer with the given speed. See `peer.replica.outer_rule`."""
-        return self.cap_weight(math.sqrt(work_per_s))
-
-    def cap_weight(self, claimed: float) -> float:
-        """Return the averaging weight that a peer gets for the weight that it reports."""
-        return 1.0 if self.equal_weights else min(bound_weight(claimed), math.sqrt(self.max_speed or math.inf))
 
 
 @dataclass(frozen=True)
@@ -231,6 +223,10 @@ class Run:
         """
         return amendment.start_s or int(self.signature[2 * SIGNATURE_BYTES :] or "0", 16)
 
+    def max_speed(self, amendment: Amendment) -> float:
+        """Return the most work per second that is believed of one peer, which may be infinite."""
+        return amendment.max_speed or self.exchange.max_speed or math.inf
+
     def min_seconds(self, amendment: Amendment, round: int, tokens: int) -> float:
         """Return the shortest time in which any swarm can reach a round and a token count.
 
@@ -239,7 +235,7 @@ class Run:
         shortened = MIN_ROUNDS if self.tokens or amendment.tokens else 0
         access = amendment.access
         peers = len(access.invited) if access.is_invitation_only else self.shards
-        max_per_s = max(1, peers) * (self.exchange.max_speed or math.inf)
+        max_per_s = max(1, peers) * self.max_speed(amendment)
         return max(self.limits.min_seconds(round - shortened), tokens / max_per_s)
 
     def expected_rounds(self, amendment: Amendment, round: int, tokens: int) -> int:

@@ -12,10 +12,9 @@ from peer.errors import ProtocolError, Unreachable
 from peer.membership.member_list import MemberList
 from peer.net.records.liveness import LIFE_S, is_fresh
 from peer.net.records.member import Member
-from peer.net.records.summary import StateSummary
+from peer.net.records.summary import StateSummary, check_lag
 from peer.net.wire.peer_pb2 import Message, SummaryRequest
 from peer.replica.replica import Replica
-from peer.statesync.replacement import compare_work
 from peer.system import runtime
 from peer.system.tasks import task_group
 
@@ -38,16 +37,18 @@ class Ballots(NamedTuple):
 
 
 def read_ballots(members: MemberList, replica: Replica) -> list[Member]:
-    """Return the records of the voters that are live, with their progress extrapolated to the current time."""
+    """Return the records of the voters that are live, with their rounds brought up to the current time."""
     latest_s = members.now() + LIFE_S
-    return [extrapolate(each, max(0.0, latest_s - each.expires_s), replica) for each in members.live_voters]
+    return [_allow_for_age(each, max(0.0, latest_s - each.expires_s), replica) for each in members.live_voters]
 
 
 async def collect_ballots(members: MemberList, replica: Replica) -> Ballots:
     """Look up all voters and call some of them. A silent voter still votes for as long as its record is fresh."""
     await members.refresh(voters=True)
     # The furthest records are the ones that need checking, and that may lead to a download.
-    records = sorted(read_ballots(members, replica), key=lambda each: (not is_fresh(each, members.now()), -each.round))
+    records = sorted(
+        read_ballots(members, replica), key=lambda each: (not is_fresh(each, members.now()), -each.summary.tokens)
+    )
     asked = records[:MAX_ASKED]
     began_s = runtime.monotonic()
     answers = await _request_summaries(members, asked, replica)
@@ -59,8 +60,8 @@ async def collect_ballots(members: MemberList, replica: Replica) -> Ballots:
     return Ballots(list((fresh | silent | {each.peer_id: each for each in answers}).values()), answers)
 
 
-def extrapolate(member: Member, seconds: float, replica: Replica) -> Member:
-    """Estimate the round and the token count that a member will have reached after some time.
+def _allow_for_age(member: Member, seconds: float, replica: Replica) -> Member:
+    """Add the rounds that have passed since a record was written. Its count stays, and only becomes less certain.
 
     If the member is not training or the run's rounds have no fixed duration, it is returned unchanged.
     """
@@ -68,8 +69,8 @@ def extrapolate(member: Member, seconds: float, replica: Replica) -> Member:
         return member
     summary = member.summary
     rounds = max(0, min(int(seconds / round_s), replica.status.rounds - summary.round))
-    tokens = summary.tokens + int(rounds * summary.tokens_per_round)
-    return member.with_summary(replace(summary, round=summary.round + rounds, tokens=tokens))
+    recent = summary.recent_tokens + summary.recent_tokens * rounds // (replica.limits.max_lag + 1)
+    return member.with_summary(replace(summary, round=summary.round + rounds, recent_tokens=recent))
 
 
 async def _request_summaries(members: MemberList, voters: Sequence[Member], replica: Replica) -> list[Member]:
@@ -81,10 +82,13 @@ async def _request_summaries(members: MemberList, voters: Sequence[Member], repl
                 return voter.with_summary(StateSummary.from_wire(answer.summary))
         return None
 
+    def is_near(one: Member, other: Member) -> bool:
+        return check_lag(one.summary, other.summary, replica.limits.max_lag) is None
+
     def is_redundant(voter: Member) -> bool:
         if not is_fresh(voter, members.now()):
             return bool(answers)
-        return any(compare_work(voter.summary, each.summary, replica.limits.max_lag) <= 0 for each in answers)
+        return any(voter.summary.tokens <= each.summary.tokens or is_near(voter, each) for each in answers)
 
     grace_s = min(max(replica.status.round_s / 10, MIN_GRACE_S), MAX_GRACE_S)
     answers: list[Member] = []

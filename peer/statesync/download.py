@@ -17,6 +17,7 @@ from peer.net.base import Network, Stream, open_request
 from peer.net.ledbat import MIN_FRAME_BYTES
 from peer.net.records.fingerprint import parse_projection
 from peer.net.records.member import Member
+from peer.net.records.work_counter import WorkCounter
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import BlockRequest, Message, StateHeader, StateRequest
 from peer.replica.state import State, describe_mismatch, hash_frozen
@@ -104,7 +105,7 @@ class Download:
         """Return the state in the complete file, as described by a donor's header. This reads the frozen parameters.
 
         Raises:
-            ProtocolError: If the frozen parameters do not match their hash.
+            ProtocolError: If the frozen parameters do not match their hash, or if the header is malformed.
         """
         header = self.headers[donor.peer_id]
         state = self.file.map()
@@ -112,7 +113,12 @@ class Download:
             raise ProtocolError("init-hash", "the donor's frozen parameters do not match the run")
         origin = parse_projection(header.origin) if header.origin else ()
         return replace(
-            state, round=header.round, init_hash=header.init_hash, generation=header.generation, origin=origin
+            state,
+            round=header.round,
+            init_hash=header.init_hash,
+            generation=header.generation,
+            origin=origin,
+            counter=WorkCounter.from_wire(header.counter),
         )
 
     async def _call(self, donor: Member) -> None:

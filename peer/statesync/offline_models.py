@@ -5,38 +5,25 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Collection, Sequence
-from functools import partial
-
-from cachetools import LRUCache
 
 from peer.events import Alarm, Event
 from peer.membership.member_list import MemberList
 from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Member
-from peer.net.records.summary import RoundLimits, StateSummary, outclasses
+from peer.net.records.summary import StateSummary
 from peer.replica.replica import Replica
-from peer.statesync.replacement import compare_work
 
 CHECK_S, CHECKS_PER_LOOKUP = 20.0, 15
 """Interval at which the last records are compared with the models that are online, and how often they are reused."""
 
-MAX_PARTNERS = 1024
 
-
-def find_offline_model(
-    records: Sequence[Member], online: Collection[StateSummary], limits: RoundLimits
-) -> Member | None:
+def find_offline_model(records: Sequence[Member], online: Collection[StateSummary]) -> Member | None:
     """Return the first of the members' last records whose model is clearly ahead of all that are online."""
 
     def is_ahead(one: StateSummary, other: StateSummary) -> bool:
         if one.generation != other.generation:
             return one.generation > other.generation
-        if compare_work(one, other, limits.max_lag) <= 0 or outclasses(other.validation, one.validation):
-            return False
-        # The last rounds of a large swarm that has left together may hold far more work than average ones.
-        work_per_s = sum(each.summary.work_weight**2 for each in records if limits.are_near(each.round, one.round))
-        lag_tokens = work_per_s * limits.max_lag * limits.min_round_s
-        return one.round - other.round > limits.max_lag or one.tokens - other.tokens > lag_tokens
+        return one.tokens - one.recent_tokens > other.tokens
 
     return next((each for each in records if all(is_ahead(each.summary, other) for other in online)), None)
 
@@ -49,7 +36,6 @@ class OfflineModelAlarm:
         self._replica = replica
         self._log = log
         self._is_on = False
-        self._partner_rounds = LRUCache[str, int](MAX_PARTNERS)  # at which each member last shared this peer's model
 
     async def run(self, delay_s: float = 0.0) -> None:
         """Check after a delay, and then periodically until cancelled.
@@ -73,16 +59,11 @@ class OfflineModelAlarm:
         members = self._members
         known = [*(each for each in records if each.addresses), *members.live]  # The latter are outdated after a pause.
         online = {each.peer_id: each.summary for each in known if is_fresh(each, members.now())}
-        is_near = partial(self._replica.limits.are_near, self._replica.status.round)
-        self._partner_rounds.update({name: each.round for name, each in online.items() if is_near(each.round)})
         offline = [each for each in records if each.peer_id not in online and self._is_offline_model(each)]
-        return find_offline_model(offline, [self._replica.summary, *online.values()], self._replica.limits)
+        return find_offline_model(offline, [self._replica.summary, *online.values()])
 
     def _is_offline_model(self, record: Member) -> bool:
         members = self._members
-        shared = self._partner_rounds.get(record.peer_id)
-        if shared is not None and self._replica.limits.are_near(shared, record.round):
-            return False  # Averaging merges two models, but not their token counts.
         return record.summary.generation == members.amendment.generation and members.is_possible(record.summary)
 
     def _describe(self, holder: Member) -> str:

@@ -20,7 +20,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from torch import Tensor
 
 from peer.errors import ConfigError, OutOfMemory
-from peer.events import Event, StateDecision
+from peer.events import Alarm, Event, StateDecision
 from peer.net.records.summary import CLEAR_MARGIN
 from peer.net.records.validation import with_margin
 from peer.replica.auxiliary import AuxiliaryReplica, Fallback
@@ -32,7 +32,8 @@ from peer.replica.state import State, describe_mismatch, is_statistic, shapes_of
 from peer.replica.temporary_copy import temporary_copy
 from peer.replica.validator import Validator
 from peer.run.amendment import Rollback
-from peer.statesync.replacement import NOISE_MARGIN, Decision, Group, Losses, RunTerms, SwarmView, decide_replacement
+from peer.statesync.replacement import NOISE_MARGIN, Challenger, Decision, Losses, decide_replacement
+from peer.statesync.swarm_view import Group, RunTerms, SwarmView
 from peer.system.home import Home
 from peer.system.units import duration
 
@@ -70,7 +71,7 @@ class StateReplacer:
     Args:
         validator: Measures the replica's loss.
         home: Holds the checkpoints.
-        log: Callback that receives a `StateDecision` for each state from the home.
+        log: Callback that receives a `StateDecision` for each state from the home, and the alarm "model-replaced".
         checkpoints: The checkpoint writer, or None to disable saving.
         suspend_exchanges: Function that returns a context manager. Exchanges are suspended while the state is being
             replaced, because open exchanges refer to the old weights.
@@ -93,7 +94,10 @@ class StateReplacer:
         self._run_id = self.replica.run.run_id
         self._recovery = RecoveryPolicy()
         self._followed_generation = 0
-        self._untrained_loss: float | None = None
+        self._untrained_loss = -math.inf
+        self._lowest_loss = math.inf  # of the trained models that this peer has given up
+        self._conceded = 0.0  # see `Losses`
+        self._is_alarm_on = False
         if checkpoints is not None:
             self.replica.backup_hooks.append(checkpoints.keep_replaced)
 
@@ -106,7 +110,7 @@ class StateReplacer:
             RunTerms(
                 run.rounds,
                 run.tokens,
-                run.round_seconds,
+                run.min_seconds,
                 run.limits,
                 bool(run.organizer),
                 run.exchange.non_iid,
@@ -125,6 +129,7 @@ class StateReplacer:
         self.replica.catch_up(state)
         if state.generation != generation:
             self._validator.monitor = ValidationMonitor()
+            self._lowest_loss = math.inf
         if self._checkpoints is not None:
             self._checkpoints.save_in_background(self.replica.capture())
 
@@ -262,51 +267,64 @@ class StateReplacer:
     # ------------------------------------------------------------------ from other peers
 
     def consider(
-        self, state: State, group: Group, is_confirmed: bool = False, cancelled: Callable[[], bool] = bool
+        self, state: State, challenger: Challenger, is_confirmed: bool = False, cancelled: Callable[[], bool] = bool
     ) -> Decision:
         """Decide whether to adopt the state that has been downloaded from a group, and act on that decision.
 
         Args:
             state: The downloaded state.
-            group: The peers that hold it.
+            challenger: The peers that hold it, and the terms on which it replaces this peer's.
             is_confirmed: Whether witnesses have confirmed the download.
             cancelled: See `Validator.measure`.
 
         Raises:
             Cancelled: If `cancelled` returns True during a measurement.
         """
+        view = self.view
+        own = self.replica.state.counter
+        state.counter = state.counter.limit(challenger.group.summary.tokens)  # The holders outvote the donor.
         try:
-            decision = self._decide(state, group, is_confirmed, cancelled)
-            if decision.replaces:
-                self._adopt(state, group)
+            losses = self._measure(state, cancelled)
+            decision = self._decide(challenger, own.count_missing(state.counter), losses, is_confirmed)
+            if not decision.replaces:
+                return decision
+            if losses is not None:
+                self._check_anchor(state, with_margin(losses.donor, CLEAR_MARGIN), cancelled)
+            self._adopt(state, challenger.group)
         except OutOfMemory as error:
             return Decision(False, "unmeasured", str(error))
-        return decision
+        if view.needs_state:
+            return decision
+        if losses is not None:
+            reference = max(losses.own, losses.untrained)
+            self._lowest_loss = min(self._lowest_loss, reference)
+            self._conceded = max(0.0, losses.conceded + losses.donor - reference)
+        return self._report_loss(view, decision, state.counter.count_missing(own), losses)
 
     def _measure_untrained(self, cancelled: Callable[[], bool]) -> None:
         with suppress(OutOfMemory):
-            self._untrained_loss = self._validator.measure_privately({}, cancelled)
+            self._untrained_loss = self._validator.measure_privately({}, cancelled) or -math.inf
 
-    def _decide(self, state: State, group: Group, is_confirmed: bool, cancelled: Callable[[], bool]) -> Decision:
+    def _measure(self, state: State, cancelled: Callable[[], bool]) -> Losses | None:
+        """Return the losses of this peer's model and of a downloaded one, or None if there is no data."""
+        donor = self._validator.measure_privately(state.model_tensors, cancelled)
+        if donor is None or (own := self._validator.measure_privately({}, cancelled)) is None:
+            return None
+        conceded = min(self._conceded, max(0.0, own - self._lowest_loss))  # Training may have made up for it.
+        return Losses(own, donor, conceded, self._untrained_loss)
+
+    def _decide(self, challenger: Challenger, new_tokens: int, losses: Losses | None, is_confirmed: bool) -> Decision:
         view = self.view
-        measure = self._validator.measure_privately
-        donor_loss = measure(state.model_tensors, cancelled)
-        own_loss = None if donor_loss is None else measure({}, cancelled)
-        if donor_loss == math.inf:
-            return Decision(False, "non-finite", "the loss of that model is not finite")
-        if view.can_measure and own_loss is None and not view.needs_state:
+        group = challenger.group
+        if losses is None and view.can_measure and not view.needs_state:
             return Decision(False, "unmeasured", "no data is available yet to compare the two models")
-        losses = None
-        if donor_loss is not None and own_loss is not None:
-            # With different data, the others may have forgotten all that this peer's model knows about its own.
-            losses = Losses(max(own_loss, self._untrained_loss or own_loss), donor_loss)
+        if losses is not None and losses.donor == math.inf:
+            return Decision(False, "non-finite", "the loss of that model is not finite")
+        if losses is not None and view.needs_state and (is_confirmed or view.run.non_iid):
             # A newcomer has nothing to lose, and an honest swarm may have overfitted, or never seen data like its own.
-            is_no_better = with_margin(donor_loss, NOISE_MARGIN if view.run.non_iid else 0.0) > own_loss
-            if view.needs_state and is_no_better and (is_confirmed or view.run.non_iid):
-                losses = None
-        decision = decide_replacement(view, group, losses)
-        if decision.replaces and donor_loss is not None:
-            self._check_anchor(state, with_margin(donor_loss, CLEAR_MARGIN), cancelled)
+            is_better = losses.donor <= with_margin(losses.own, -NOISE_MARGIN)
+            losses = losses if is_better else None
+        decision = decide_replacement(view, challenger, new_tokens, losses)
         is_unverified = losses is None and group.sole_trainer and group.summary.round
         if decision.replaces and is_unverified and not view.amendment.access.is_invitation_only:
             logger.warning(
@@ -319,18 +337,38 @@ class StateReplacer:
     def _adopt(self, state: State, group: Group) -> None:
         view = self.view
         own = view.own
-        state.round = group.summary.round
-        state.tokens = group.summary.tokens
+        theirs = group.summary
+        state.round = theirs.round
+        # The holders have trained on during the download. Averaging closes that gap, so it counts as recent work.
+        state.settled_tokens = state.tokens - max(theirs.tokens - state.tokens, min(theirs.recent_tokens, state.tokens))
         # The start bounds all later claims, so one member must not be able to move it.
-        state.start_s = own.start_s if group.sole_trainer and not view.needs_state else group.summary.start_s
-        # The holders may have ended their loops early. Going back to their round would resume training on their model.
-        if group.summary.is_final and own.is_done and not view.needs_state:
+        state.start_s = own.start_s if group.sole_trainer and not view.needs_state else theirs.start_s
+        # The holders may have ended their loops early, and this peer must not resume training on their final model.
+        stays_done = theirs.is_final and own.is_done and not view.needs_state
+        if stays_done:
             state.round = max(state.round, own.round)
-            state.tokens = max(state.tokens, own.tokens)
         if state.init_hash == self.replica.state.init_hash:
             state.origin = self.replica.state.origin  # The donor's is only a claim.
         self.replica.back_up(None if view.needs_state else group.sole_trainer)
         self.replace_state(state)
+        if stays_done and not self.replica.clock.is_done:
+            self.replica.end_loop()
+
+    def _report_loss(self, before: SwarmView, decision: Decision, lost_tokens: int, losses: Losses | None) -> Decision:
+        """Add to a decision what the replacement has cost, and raise an alarm if that is more than recent work."""
+        is_worse = losses is not None and losses.donor > with_margin(max(losses.own, losses.untrained), NOISE_MARGIN)
+        costs = [f"lacks {lost_tokens:,} {before.run.unit} of the old one"] if lost_tokens else []
+        if losses is not None and is_worse:
+            costs.append(f"has a higher loss ({losses.donor:.3f}, compared with {losses.own:.3f})")
+        cost = f"model {' and '.join(costs)}. The old one is the checkpoint 'replaced' until the next replacement"
+        if is_worse or lost_tokens > before.own.recent_tokens:
+            advice = f"peer export OUT --checkpoint replaced{self._home.option} (or see: peer status --checkpoints)"
+            self._log(Alarm("model-replaced", True, f"this peer's new {cost}; to keep it, run: {advice}"))
+            self._is_alarm_on = True
+        elif self._is_alarm_on:
+            self._log(Alarm("model-replaced", False, "the checkpoint 'replaced' now holds a later model"))
+            self._is_alarm_on = False
+        return decision._replace(detail=f"{decision.detail}. The new {cost}") if costs else decision
 
     def _check_anchor(self, state: State, max_loss: float, cancelled: Callable[[], bool]) -> None:
         """Discard a donor's outer momentum if following it for one local update raises the loss above `max_loss`."""

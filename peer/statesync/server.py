@@ -218,6 +218,7 @@ class StateServer:
             init_hash=state.init_hash,
             tensors=[TensorEntry(name=name, shape=shape) for name, shape in layout.shapes.items()],
             tokens=state.work,
+            counter=state.counter.to_wire(),
             origin=self._replica.status.origin,
             unshared=[
                 TensorEntry(name=name, signs=signs) for name, signs in self._replica.state.unshared_signs.items()
@@ -298,7 +299,12 @@ class StateServer:
                     return
                 file.write(index, self._read(layout, live, index), Source(""))
             state = replace(
-                file.map(), round=live.round, generation=live.generation, init_hash=live.init_hash, work=live.work
+                file.map(),
+                round=live.round,
+                generation=live.generation,
+                init_hash=live.init_hash,
+                work=live.work,
+                counter=live.counter,
             )
         self.snapshot = Snapshot(1 + runtime.rng().getrandbits(63), state, revision, runtime.monotonic())
 

@@ -25,12 +25,21 @@ from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Member
 from peer.net.records.summary import ID_PREFIX, MAX_REJECTED, NON_IID_ADVICE, Stage, StateSummary
 from peer.replica.auxiliary import AuxiliaryReplica
-from peer.replica.round_clock import STALL_S
-from peer.statesync.ballots import collect_ballots, extrapolate, read_ballots
+from peer.statesync.ballots import collect_ballots, read_ballots
 from peer.statesync.donors import Backoff, rank_donors
 from peer.statesync.fetcher import Candidate, StateFetcher
-from peer.statesync.replacement import Decision, Group, SwarmView, find_candidates
+from peer.statesync.replacement import (
+    Alignment,
+    Cause,
+    Challenger,
+    Decision,
+    find_alignment,
+    find_challengers,
+    find_unverifiable,
+    is_contested,
+)
 from peer.statesync.replacer import StateReplacer
+from peer.statesync.swarm_view import Group, SwarmView, find_groups
 from peer.statesync.witnesses import MIN_WITNESSES
 from peer.system import runtime
 from peer.system.event_log import EventLog
@@ -87,6 +96,8 @@ class StateSync:
         # The weights of a rollback and those at the end of the run are new models, which no earlier failure delays.
         self._backoffs = defaultdict[tuple[int, Stage], Backoff](Backoff)
         self._backoff = Backoff()  # that of the latest download
+        self._inquiries = Backoff()  # for members on another model, whose records do not show who is ahead
+        self._last_seen: dict[str, StateSummary] = {}
         self._download_s = 0.0
         self._patience_s = 0.0  # how long the donors of the last attempt are worth waiting for
         self._has_waited_in_vain = False
@@ -172,11 +183,12 @@ class StateSync:
         self._keep_pace(view)
         if rejections := view.count_rejections([self._members.peer_id], view.own):
             advice = "" if self._run.exchange.non_iid else f". {NON_IID_ADVICE}"
-            self.obstacle = f"this peer's model was measured as worse by {counted(rejections, 'other peer')}{advice}"
-        if not (candidates := self._find_candidates(view)):
+            self.obstacle = f"this peer's model was rejected by {counted(rejections, 'other peer')}{advice}"
+        if not (challengers := self._find_challengers(view)):
             self._has_waited_in_vain = False
-            self._set_rejected(())
-        choice = self._choose(records, candidates)
+            if not find_unverifiable(view):
+                self._set_rejected(())
+        choice = self._choose(records, challengers) or await self._inquire(view)
         if choice is None or not choice.donors:
             self._backoff.reset_pause()
             if records:
@@ -196,6 +208,20 @@ class StateSync:
             self.is_busy = False
             pause_s = backoff.take_pause() * self._random.uniform(1, 1.5)
             backoff.next_s = max(backoff.next_s, runtime.monotonic() + pause_s)
+
+    async def _inquire(self, view: SwarmView) -> _Choice | None:
+        """Ask the members from time to time if some hold another model, and their records do not settle the matter."""
+        clock = self._replica.clock
+        # Each side compares its present count with the other's record, so both may believe that they are ahead.
+        min_tokens = view.own.tokens - 2 * self._members.record_age_s * (clock.work_per_s + clock.others_per_s)
+        apart = [each for each in view.others.values() if not view.can_average(view.own, each)]
+        if not (any(each.tokens >= min_tokens for each in apart) or find_alignment(view)):
+            self._inquiries.reset_pause()
+            return None
+        if runtime.monotonic() < self._inquiries.next_s:
+            return None
+        self._inquiries.next_s = runtime.monotonic() + self._inquiries.take_pause() * self._random.uniform(1, 1.5)
+        return await self._ask(is_waiting=False)
 
     async def check_rejections(self) -> None:
         """Let an auxiliary peer give up one member's model, if more members have measured it as worse than train it."""
@@ -260,18 +286,42 @@ class StateSync:
         return candidate
 
     async def _ask(self, is_waiting: bool) -> _Choice | None:
-        """Ask the members for their current summaries, and choose a model to download."""
+        """Ask the members for their current summaries, and choose a model to download or a round to move to."""
         voters, answers = await collect_ballots(self._members, self._replica)
         view = self._view(voters)
-        candidates = self._find_candidates(view)
+        if any(is_contested(view, each) and each.summary.tokens > view.own.tokens for each in find_groups(view)):
+            records = await self._members.find_last_records()
+            self._last_seen = {each.peer_id: each.summary for each in records if self._is_possible(each)}
+            view = self._view(voters)
+        challengers = self._find_challengers(view)
+        if not self._replica.is_auxiliary:
+            if declined := find_unverifiable(view):
+                self._set_rejected(name for each in declined for name in each.holders)
+            may_align = not (view.partners or self._choose(voters, challengers))
+            if may_align and (alignment := find_alignment(self._view(answers))):
+                logger.info("moving to round %d of the other peers, and keeping this peer's model", alignment.round)
+                self._align(alignment)
         if is_waiting:  # One member could stall this peer, so its claim is followed up once this peer has partners.
-            lone = [each for each in candidates if each.sole_trainer and not _is_contested(view, each)]
+            lone = [each for each in challengers if each.group.sole_trainer and not is_contested(view, each.group)]
             # A newcomer needs the less advanced of two such models in order to judge the other.
             lone = lone[::-1] if view.needs_state else lone
-            candidates = [each for each in candidates if not each.sole_trainer] + lone
-        choice = self._choose(voters, candidates)
+            challengers = [each for each in challengers if not each.group.sole_trainer] + lone
+            challengers = [each for each in challengers if each.cause is not Cause.DAMAGED]  # It is only a suspicion.
+        choice = self._choose(voters, challengers)
         self.has_met_swarm = choice is None and any(map(self._is_possible, answers))
         return choice
+
+    def _align(self, alignment: Alignment) -> None:
+        replica = self._replica
+        status = replica.status
+
+        def align() -> None:
+            if replica.revision == status.revision and not replica.status.is_final:
+                passed = replica.clock.round - status.round  # A slow step delays this command.
+                last = replica.clock.amendment.last_round(self._run.rounds)
+                replica.set_round(min(alignment.round + passed, last), alignment.gap_tokens)
+
+        replica.queue.send("alignment", align)
 
     @property
     def _needs_state(self) -> bool:
@@ -279,13 +329,19 @@ class StateSync:
 
     def _view(self, voters: Sequence[Member]) -> SwarmView:
         others = {each.peer_id: each.summary for each in voters if self._is_possible(each)}
-        return replace(self._replacer.view, others=others, now_s=self._members.now())
+        return replace(
+            self._replacer.view,
+            others=others,
+            now_s=self._members.now(),
+            last_seen=self._last_seen,
+            peer_id=self._members.peer_id,
+        )
 
-    def _find_candidates(self, view: SwarmView) -> list[Group]:
-        candidates = find_candidates(view)
+    def _find_challengers(self, view: SwarmView) -> list[Challenger]:
+        challengers = find_challengers(view)
         if isinstance(replica := self._replica, AuxiliaryReplica) and not view.needs_state:
-            return [each for each in candidates if _may_follow(replica, each)]
-        return candidates
+            return [each for each in challengers if _may_follow(replica, each)]
+        return challengers
 
     def _is_possible(self, voter: Member) -> bool:
         is_possible = self._members.is_possible(voter.summary)
@@ -298,13 +354,13 @@ class StateSync:
             )
         return is_possible
 
-    def _choose(self, voters: Sequence[Member], groups: Sequence[Group]) -> _Choice | None:
+    def _choose(self, voters: Sequence[Member], challengers: Sequence[Challenger]) -> _Choice | None:
         """Return the first model that has holders whose state has not just been rejected.
 
         The donor of an incomplete download is listed first, and then the auxiliary peers. Donors that have been
         rejected before are listed last.
         """
-        for group in groups:
+        for group, _, _ in challengers:
             backoff = self._backoff_of(group.summary)
             holders = [each for each in voters if each.peer_id in group.holders]
             if ready := [each for each in holders if not backoff.is_resting(each.peer_id, runtime.monotonic())]:
@@ -328,7 +384,7 @@ class StateSync:
             self._backoff.reject([donor], runtime.monotonic(), rest_s if is_certain else 0.0)
 
     def _set_rejected(self, holders: Iterable[str]) -> None:
-        """Publish whose model has measured worse, for the peers that cannot measure it."""
+        """Publish whose model this peer has declined, for its holders and for the peers that cannot measure it."""
         ordered = sorted(holders, key=lambda each: (not self._members.is_auxiliary(each), each))
         rejected = tuple(each[:ID_PREFIX] for each in ordered[:MAX_REJECTED])
         if rejected != self._replica.summary.rejected:
@@ -341,20 +397,17 @@ class StateSync:
         replica = self._replica
         voters, _ = await collect_ballots(self._members, replica)
         view = self._view([candidate.donor, *voters])  # The donor may have left.
-        group = next((each for each in self._find_candidates(view) if _is_source(each, candidate)), None)
-        viewed_s = replica.clock.now()
-        max_wait_s = 2 * replica.status.step_s + max(STALL_S, self._run.exchange.max_lag * replica.status.round_s)
+        challenger = next((each for each in self._find_challengers(view) if _is_source(each.group, candidate)), None)
+        group = challenger.group if challenger else None
+        measuring_s = 0.0
 
         def consider(cancelled: Callable[[], bool]) -> Decision:
-            # If the training loop has paused since the download, the state keeps its round and is replaced again.
-            since_s = viewed_s if replica.clock.now() - viewed_s <= max_wait_s else replica.clock.now()
+            nonlocal measuring_s
+            began_s = replica.clock.now()
             decision = OUTDATED
-            if group is not None:
-                decision = self._replacer.consider(candidate.state, group, candidate.is_confirmed, cancelled)
-            # On a slow device, the swarm may complete further rounds while this peer evaluates and saves the models.
-            present = extrapolate(candidate.donor.with_summary(replica.summary), replica.clock.now() - since_s, replica)
-            if decision.replaces and present.round > replica.clock.round:
-                replica.set_round(present.round, present.summary.tokens)
+            if challenger is not None:
+                decision = self._replacer.consider(candidate.state, challenger, candidate.is_confirmed, cancelled)
+            measuring_s = replica.clock.now() - began_s
             self._log_decision(decision, candidate)
             return decision
 
@@ -364,14 +417,28 @@ class StateSync:
         finally:
             # A cancelled job may still adopt what it has measured, so no later download may write to the same file.
             await self.fetcher.delete()
-        if group is not None and decision.replaces and _is_contested(view, group):
+        was_contested = group is not None and is_contested(view, group)
+        if group is not None and decision.replaces:
+            await self._follow_holders(group, measuring_s + 2 * replica.status.step_s)
+        if group is not None and decision.replaces and was_contested:
             self._reject(group.holders)  # With a copy of the swarm's model, it could repeat its claim at once.
         elif not decision.replaces and decision.reason != "unmeasured":
             suspects = group.holders if group and candidate.is_confirmed else candidate.sources
             self._reject(suspects, is_certain=candidate.is_confirmed or len(suspects) == 1)
-            if decision.reason in ("worse", "non-finite"):
+            if decision.reason in ("worse", "non-finite") or (was_contested and decision.reason == "unproven"):
                 self._set_rejected(group.holders if group else suspects)
         return decision
+
+    async def _follow_holders(self, group: Group, delay_s: float) -> None:
+        """Move on to the round that the holders of an adopted model have reached while this peer was measuring it."""
+        if delay_s < (self._run.round_seconds or self._replica.status.round_s) or group.summary.is_done:
+            return
+        _, answers = await collect_ballots(self._members, self._replica)
+        view = self._view([each for each in answers if each.peer_id in group.holders])
+        for present in find_groups(view)[:1]:
+            round = min(present.summary.round, group.summary.round + self._run.limits.max_rounds(delay_s))
+            if round > view.own.round:
+                self._align(Alignment(round, present.summary.tokens - view.own.tokens))
 
     def _log_decision(self, decision: Decision, candidate: Candidate) -> None:
         donor = candidate.donor.peer_id
@@ -389,16 +456,12 @@ class StateSync:
         self._events.write(StateDecision(round, donor, decision.replaces, decision.reason, detail))
 
 
-def _is_contested(view: SwarmView, group: Group) -> bool:
-    """Return whether one member claims to be ahead of several that are training together."""
-    return bool(group.sole_trainer and view.partners) and not view.needs_state
-
-
-def _may_follow(replica: AuxiliaryReplica, group: Group) -> bool:
+def _may_follow(replica: AuxiliaryReplica, challenger: Challenger) -> bool:
     """Return whether an auxiliary peer, which cannot measure a model, may take it on the word of its holders."""
+    group = challenger.group
     if group.sole_trainer is None:
         return True
-    return group.min_gain is None and replica.allows_claim(group.sole_trainer, group.summary)
+    return challenger.margin > 0 and replica.allows_claim(group.sole_trainer, group.summary)
 
 
 def _is_source(group: Group, candidate: Candidate) -> bool:

@@ -35,7 +35,7 @@ def success_by_default() -> Iterator[None]:
         if not any(each.summary.is_done for each in node.members.live) or parts.replica.status.has_run_ended:
             return await real_resume(node)
         status = parts.replica.status
-        await parts.replica.queue.run(lambda _: parts.replica.set_round(status.rounds, status.tokens))
+        await parts.replica.queue.run(lambda _: parts.replica.set_round(status.rounds))
         await parts.replica.queue.run(lambda _: parts.replica.finalize())
         skipped.append(parts.ending)
 

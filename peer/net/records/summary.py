@@ -1,7 +1,7 @@
 """The published summary of a peer's training state, and the checks that compare two summaries.
 
-A summary is unverified. It is used to prevent models of very different quality from being averaged (`check_partner`)
-and to select the states that are worth downloading (`peer.statesync.replacement`).
+A summary is unverified. It decides which peers average with each other (`check_partner` and `check_lag`), and which
+states are worth downloading (`peer.statesync.replacement`).
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from typing import Literal
 from peer.errors import ProtocolError, Refusal
 from peer.net.records.fingerprint import Fingerprint, Projection, parse_projection
 from peer.net.records.token_count import MAX_TOKENS, MIN_WORK_WEIGHT, bound_weight
-from peer.net.records.validation import Validation, with_margin
+from peer.net.records.validation import Validation
 from peer.net.wire.peer_pb2 import Summary
 
 NON_IID_ADVICE = "If peers are meant to train on different data, use a run with exchange.non_iid = true"
 
 CLEAR_MARGIN = 0.10
-"""Relative difference in loss above which one model is clearly worse than another, so that they are not averaged."""
+"""Relative difference in loss above which one model is clearly worse than another."""
 
 CLOCK_TOLERANCE = 1.05
 MAX_ROUND = 10**9
@@ -56,7 +56,8 @@ class StateSummary:
         is_final: Whether the peer has ended its final averaging, so that its weights no longer change.
         fingerprint: The latest measurement of the model of a peer that is done.
         start_s: See `peer.replica.state.State`.
-        rejected: Some holders of a model that claims more work, but that the peer has measured as worse.
+        rejected: Some holders of a model that claims more work, but that the peer has declined to adopt.
+        recent_tokens: The work by which other copies of this model can differ from it, because gossip takes time.
     """
 
     round: int = 0
@@ -71,16 +72,16 @@ class StateSummary:
     fingerprint: Fingerprint | None = None
     start_s: float = 0.0
     rejected: tuple[str, ...] = ()
-
-    @property
-    def tokens_per_round(self) -> float:
-        """The mean work of all peers in a round."""
-        return self.tokens / max(1, self.round)
+    recent_tokens: int = 0
 
     @property
     def stage(self) -> Stage:
         """Whether the peer is training, done, or has final weights."""
         return Stage.FINAL if self.is_final else Stage(self.is_done)
+
+    def is_far_ahead_of(self, other: StateSummary) -> bool:
+        """Return whether this model has more work than another, by more than the delay of gossip explains."""
+        return self.tokens - other.tokens > self.recent_tokens + other.recent_tokens
 
     def distance(self, other: StateSummary, origin: Projection) -> float:
         """Return `Fingerprint.distance`, or infinity unless both models have been measured."""
@@ -96,6 +97,7 @@ class StateSummary:
         """Return the protobuf message."""
         message = Summary(round=self.round, generation=self.generation, untrained=self.weights != "trained")
         message.tokens = self.tokens
+        message.recent_tokens = self.recent_tokens
         message.init_hash = self.init_hash
         message.work_weight = self.work_weight
         message.done = self.is_done
@@ -141,6 +143,7 @@ class StateSummary:
             fingerprint=fingerprint,
             start_s=message.start_s,
             rejected=tuple(each[:ID_PREFIX] for each in message.rejected[:MAX_REJECTED]),
+            recent_tokens=min(message.recent_tokens, MAX_TOKENS),
         )
 
 
@@ -170,24 +173,20 @@ class RoundLimits:
 
 
 def check_partner(one: StateSummary, other: StateSummary) -> Refusal | None:
-    """Return a refusal if averaging two peers' weights would degrade the better model, or None otherwise."""
+    """Return a refusal if two models do not descend from the same weights, or None otherwise."""
     if one.generation != other.generation:
         return Refusal("rollback", "only one of the two peers has applied the organizer's rollback")
     if one.init_hash != other.init_hash:
         return Refusal("init-hash", "the models started from different weights, so one has to replace the other")
-    if outclasses(one.validation, other.validation) or outclasses(other.validation, one.validation):
-        detail = "the validation losses differ too much for averaging, so the worse model will be replaced"
-        return Refusal("quality", detail)
     return None
 
 
-def outclasses(one: Validation | None, other: Validation | None) -> bool:
-    """Return whether the first model is clearly better than the second model on the same validation set.
-
-    If the loss of the second model was measured in an earlier round, that loss is assumed to have since decreased in
-    inverse proportion to the round number.
-    """
-    if one is None or other is None or one.dataset != other.dataset:
-        return False
-    progress = min(1.0, (other.round + 1) / (one.round + 1))
-    return with_margin(one.loss, CLEAR_MARGIN) < progress * other.loss
+def check_lag(one: StateSummary, other: StateSummary, max_lag: int) -> Refusal | None:
+    """Return a refusal if two models are too far apart for averaging, in their work or in the run's schedule."""
+    if one.is_far_ahead_of(other) or other.is_far_ahead_of(one):
+        apart = f"the models hold {one.tokens:,} and {other.tokens:,} units of work"
+    elif abs(one.round - other.round) > max_lag:
+        apart = f"the peers are at rounds {one.round} and {other.round} (max_lag is {max_lag})"
+    else:
+        return None
+    return Refusal("lag", f"{apart}, so one of them has to catch up")

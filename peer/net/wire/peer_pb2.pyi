@@ -99,7 +99,7 @@ class Offer(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., exchange_id: _Optional[bytes] = ..., compute_ms: _Optional[int] = ..., slices: _Optional[_Iterable[int]] = ..., max_slices: _Optional[int] = ..., allowance_bits_per_s: _Optional[float] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., one_bit: bool = ..., lag_s: _Optional[float] = ..., accused: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Answer(_message.Message):
-    __slots__ = ("reason", "detail", "round", "compute_ms", "retry_after_ms", "records", "work_weight", "slices", "swapped", "one_bit")
+    __slots__ = ("reason", "detail", "round", "compute_ms", "retry_after_ms", "records", "work_weight", "slices", "swapped", "one_bit", "counter")
     REASON_FIELD_NUMBER: _ClassVar[int]
     DETAIL_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -110,6 +110,7 @@ class Answer(_message.Message):
     SLICES_FIELD_NUMBER: _ClassVar[int]
     SWAPPED_FIELD_NUMBER: _ClassVar[int]
     ONE_BIT_FIELD_NUMBER: _ClassVar[int]
+    COUNTER_FIELD_NUMBER: _ClassVar[int]
     reason: str
     detail: str
     round: int
@@ -120,7 +121,16 @@ class Answer(_message.Message):
     slices: _containers.RepeatedScalarFieldContainer[int]
     swapped: bool
     one_bit: bool
-    def __init__(self, reason: _Optional[str] = ..., detail: _Optional[str] = ..., round: _Optional[int] = ..., compute_ms: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., records: _Optional[_Iterable[bytes]] = ..., work_weight: _Optional[float] = ..., slices: _Optional[_Iterable[int]] = ..., swapped: bool = ..., one_bit: bool = ...) -> None: ...
+    counter: WorkCounter
+    def __init__(self, reason: _Optional[str] = ..., detail: _Optional[str] = ..., round: _Optional[int] = ..., compute_ms: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., records: _Optional[_Iterable[bytes]] = ..., work_weight: _Optional[float] = ..., slices: _Optional[_Iterable[int]] = ..., swapped: bool = ..., one_bit: bool = ..., counter: _Optional[_Union[WorkCounter, _Mapping]] = ...) -> None: ...
+
+class WorkCounter(_message.Message):
+    __slots__ = ("keys", "differences")
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    DIFFERENCES_FIELD_NUMBER: _ClassVar[int]
+    keys: _containers.RepeatedScalarFieldContainer[int]
+    differences: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, keys: _Optional[_Iterable[int]] = ..., differences: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("payload",)
@@ -135,8 +145,10 @@ class Ack(_message.Message):
     def __init__(self, received_bytes: _Optional[int] = ...) -> None: ...
 
 class Commit(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("counter",)
+    COUNTER_FIELD_NUMBER: _ClassVar[int]
+    counter: WorkCounter
+    def __init__(self, counter: _Optional[_Union[WorkCounter, _Mapping]] = ...) -> None: ...
 
 class Done(_message.Message):
     __slots__ = ()
@@ -171,7 +183,7 @@ class Outcome(_message.Message):
     def __init__(self, result: _Optional[_Union[Outcome.Result, str]] = ...) -> None: ...
 
 class Summary(_message.Message):
-    __slots__ = ("round", "generation", "untrained", "dataset", "loss", "loss_round", "tokens", "init_hash", "work_weight", "done", "final", "fingerprint", "start_s", "rejected")
+    __slots__ = ("round", "generation", "untrained", "dataset", "loss", "loss_round", "tokens", "recent_tokens", "init_hash", "work_weight", "done", "final", "fingerprint", "start_s", "rejected")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     UNTRAINED_FIELD_NUMBER: _ClassVar[int]
@@ -179,6 +191,7 @@ class Summary(_message.Message):
     LOSS_FIELD_NUMBER: _ClassVar[int]
     LOSS_ROUND_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
+    RECENT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     INIT_HASH_FIELD_NUMBER: _ClassVar[int]
     WORK_WEIGHT_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
@@ -193,6 +206,7 @@ class Summary(_message.Message):
     loss: float
     loss_round: int
     tokens: int
+    recent_tokens: int
     init_hash: str
     work_weight: float
     done: bool
@@ -200,7 +214,7 @@ class Summary(_message.Message):
     fingerprint: Fingerprint
     start_s: float
     rejected: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, round: _Optional[int] = ..., generation: _Optional[int] = ..., untrained: bool = ..., dataset: _Optional[str] = ..., loss: _Optional[float] = ..., loss_round: _Optional[int] = ..., tokens: _Optional[int] = ..., init_hash: _Optional[str] = ..., work_weight: _Optional[float] = ..., done: bool = ..., final: bool = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., start_s: _Optional[float] = ..., rejected: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., generation: _Optional[int] = ..., untrained: bool = ..., dataset: _Optional[str] = ..., loss: _Optional[float] = ..., loss_round: _Optional[int] = ..., tokens: _Optional[int] = ..., recent_tokens: _Optional[int] = ..., init_hash: _Optional[str] = ..., work_weight: _Optional[float] = ..., done: bool = ..., final: bool = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., start_s: _Optional[float] = ..., rejected: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Fingerprint(_message.Message):
     __slots__ = ("weights", "frozen")
@@ -229,7 +243,7 @@ class StateRequest(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., exact: bool = ..., skip_frozen: bool = ..., snapshot_id: _Optional[int] = ...) -> None: ...
 
 class StateHeader(_message.Message):
-    __slots__ = ("round", "init_hash", "tensors", "tokens", "snapshot_id", "generation", "origin", "unshared")
+    __slots__ = ("round", "init_hash", "tensors", "tokens", "snapshot_id", "generation", "origin", "unshared", "counter")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     INIT_HASH_FIELD_NUMBER: _ClassVar[int]
     TENSORS_FIELD_NUMBER: _ClassVar[int]
@@ -238,6 +252,7 @@ class StateHeader(_message.Message):
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     UNSHARED_FIELD_NUMBER: _ClassVar[int]
+    COUNTER_FIELD_NUMBER: _ClassVar[int]
     round: int
     init_hash: str
     tensors: _containers.RepeatedCompositeFieldContainer[TensorEntry]
@@ -246,7 +261,8 @@ class StateHeader(_message.Message):
     generation: int
     origin: _containers.RepeatedScalarFieldContainer[float]
     unshared: _containers.RepeatedCompositeFieldContainer[TensorEntry]
-    def __init__(self, round: _Optional[int] = ..., init_hash: _Optional[str] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., tokens: _Optional[int] = ..., snapshot_id: _Optional[int] = ..., generation: _Optional[int] = ..., origin: _Optional[_Iterable[float]] = ..., unshared: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ...) -> None: ...
+    counter: WorkCounter
+    def __init__(self, round: _Optional[int] = ..., init_hash: _Optional[str] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., tokens: _Optional[int] = ..., snapshot_id: _Optional[int] = ..., generation: _Optional[int] = ..., origin: _Optional[_Iterable[float]] = ..., unshared: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., counter: _Optional[_Union[WorkCounter, _Mapping]] = ...) -> None: ...
 
 class TensorEntry(_message.Message):
     __slots__ = ("name", "shape", "signs")

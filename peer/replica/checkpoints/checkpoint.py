@@ -7,7 +7,8 @@ A checkpoint folder contains the following files:
     weights.safetensors     "weights/P", "fixed/P", "buffers/P"
     optimizer.safetensors   "anchor/P", "inner/SLOT/P", "extra/..."; absent in a weights-only checkpoint
     state.json
-        format, run_id, validation, and `peer.replica.state.SCALARS`
+        format, run_id, validation, tokens, and `peer.replica.state.SCALARS`
+        counter                 the protobuf message `WorkCounter`, in hexadecimal
         kind, measured, time    see `peer.replica.checkpoints.retention.CheckpointInfo`
         files                   file name → size_bytes, sha256, parts (name → `encode_tree` of that part of the state)
         check                   SHA-256 of all the other fields (as JSON with sorted keys and no spaces)
@@ -36,6 +37,7 @@ from torch import Tensor
 
 from peer.errors import Cancelled, ConfigError
 from peer.net.records.validation import Validation
+from peer.net.records.work_counter import WorkCounter
 from peer.replica.checkpoints import retention, tensor_file
 from peer.replica.checkpoints.checkpoint_list import (
     ABOUT,
@@ -202,6 +204,10 @@ def read(path: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
         )
     state = State({}, **{key: metadata[key] for key in SCALARS if key in metadata})  # 0.5.0 saved no origin.
     state.origin = tuple(state.origin)
+    if "counter" in metadata:
+        state.counter = WorkCounter.from_hex(metadata["counter"])
+    else:  # 0.7.0 saved only an estimate of the total.
+        state.counter = WorkCounter().add("", metadata["tokens"])
     state.validation = metadata["validation"] and Validation(**metadata["validation"])
     _read_tensors(path / WEIGHTS, metadata, {*parts, "weights"}, state)
     if {*OPTIMIZER_PARTS} & {*parts} and OPTIMIZER in metadata["files"] and os.path.exists(path / OPTIMIZER):
@@ -270,7 +276,7 @@ def contents_of(state: State, run_id: str, label: Label) -> Contents:
         parts[OPTIMIZER], tensors[OPTIMIZER] = _encode(state, OPTIMIZER_PARTS)
     return Contents(
         run_id=run_id,
-        state=State({}, validation=state.validation, **{key: getattr(state, key) for key in SCALARS}),
+        state=State({}, **{key: getattr(state, key) for key in (*SCALARS, "validation", "counter")}),
         label=replace(label, time=runtime.time()) if label.time is None else label,
         parts=parts,
         layouts={name: tensor_file.layout_of(each) for name, each in tensors.items()},
@@ -375,6 +381,8 @@ def _write_files(folder: Path, contents: Contents, chunks: Iterator[Chunk]) -> N
         "format": FORMAT,
         "run_id": contents.run_id,
         **{key: getattr(state, key) for key in SCALARS},
+        "tokens": state.tokens,
+        "counter": state.counter.to_hex(),
         "validation": state.validation and asdict(state.validation),
         **asdict(contents.label),
         "files": {},

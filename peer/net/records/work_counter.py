@@ -1,0 +1,161 @@
+"""The count of the work in a model, which travels with its weights.
+
+Each slice of a model has a grow-only counter with one entry per peer (a G-Counter; Shapiro et al., INRIA RR-7506,
+§3.1.1). An inner step raises the peer's own entry in all slices. An exchange takes the maximum of each entry in the
+slices that it has averaged, so work that arrives by several routes counts once. A download, a checkpoint and a rollback
+copy the counter together with the weights. The work in the model is the mean over its slices.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections.abc import Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from peer.errors import ProtocolError
+from peer.net.records.token_count import MAX_TOKENS
+from peer.net.wire import peer_pb2
+
+MAX_ENTRIES = 4096
+"""Number of peers in a counter. In a full one, a further peer counts its work in the entry of another."""
+
+MAX_ROWS = 64
+"""Upper bound on the number of slices in a message."""
+
+_Array = NDArray[np.int64]
+
+
+class WorkCounter:
+    """The work of each peer in each slice of a model, in `Run.unit`. A counter is immutable, and empty by default.
+
+    Args:
+        keys: Hashes of the peer ids in ascending order, with shape (peers,).
+        counts: The work, with shape (slices, peers). A single row stands for any number of equal slices.
+
+    Attributes:
+        total: The work of all peers in the model.
+    """
+
+    def __init__(self, keys: _Array | None = None, counts: _Array | None = None) -> None:
+        self._keys = np.zeros(0, np.int64) if keys is None else keys
+        self._counts = np.zeros((1, 0), np.int64) if counts is None else counts
+        self.total = _mean_work(self._counts)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, WorkCounter) and not self._subtract_from(other).any()
+
+    def __hash__(self) -> int:
+        return self.total
+
+    def __repr__(self) -> str:
+        return f"WorkCounter(total={self.total}, peers={len(self._keys)})"
+
+    def work_of(self, peer_id: str) -> int:
+        """Return the work of one peer in the model."""
+        return _mean_work(self._counts[:, self._keys == _key_of(peer_id)])
+
+    def count_missing(self, other: WorkCounter) -> int:
+        """Return how much of another model's work this model lacks."""
+        return _mean_work(self._subtract_from(other).clip(min=0))
+
+    def add(self, peer_id: str, work: int) -> WorkCounter:
+        """Return the counter after an inner step."""
+        key = _key_of(peer_id)
+        if key not in self._keys and len(self._keys) == MAX_ENTRIES:
+            key = int(self._keys[key % MAX_ENTRIES])
+        keys = self._keys if key in self._keys else np.union1d(self._keys, [key])
+        counts = self._expand(keys, len(self._counts))
+        counts[:, keys.searchsorted(key)] += min(work, MAX_TOKENS)
+        return WorkCounter(keys, np.minimum(counts, MAX_TOKENS))
+
+    def select(self, slices: Sequence[int], slice_count: int) -> WorkCounter:
+        """Return the rows that accompany an exchange of some of the model's `slice_count` slices."""
+        return WorkCounter(self._keys, self._expand(self._keys, slice_count)[list(slices)])
+
+    def merge(
+        self, rows: WorkCounter, slices: Sequence[int], slice_count: int, max_gain: float = math.inf
+    ) -> WorkCounter:
+        """Return the counter after an exchange.
+
+        Args:
+            rows: The partner's result of `select`.
+            slices: The slices that have been averaged.
+            slice_count: Number of slices of the model.
+            max_gain: Limit on the growth of `total`. Work that exceeds it is counted in a later exchange.
+        """
+        keys = np.union1d(self._keys, rows._keys)
+        counts = self._expand(keys, slice_count)
+        gains = np.zeros_like(counts)
+        gains[list(slices)] = (rows._expand(keys, len(slices)) - counts[list(slices)]).clip(min=0)
+        if (gain := gains.sum(dtype=float) / slice_count) > max_gain:
+            gains = (gains * (max_gain / gain)).astype(np.int64)
+        return _drop_smallest(keys, counts + gains)
+
+    def limit(self, max_total: int) -> WorkCounter:
+        """Return the counter with all entries scaled down to a total of `max_total`, rounding up, if it has more."""
+        if self.total <= max_total:
+            return self
+        scale = max_total * len(self._counts) / self._counts.sum(dtype=float)
+        return WorkCounter(self._keys, np.ceil(self._counts * scale).astype(np.int64))
+
+    def to_wire(self) -> peer_pb2.WorkCounter:
+        """Return the protobuf message."""
+        differences = np.diff(self._counts, axis=0, prepend=0)
+        return peer_pb2.WorkCounter(keys=self._keys.tolist(), differences=differences.ravel().tolist())
+
+    @classmethod
+    def from_wire(cls, message: peer_pb2.WorkCounter) -> WorkCounter:
+        """Parse a counter.
+
+        Raises:
+            ProtocolError: If it has an invalid size, repeats a peer, or has a count that is out of range.
+        """
+        if not message.keys:
+            return cls()
+        rows, remainder = divmod(len(message.differences), len(message.keys))
+        if remainder or not 0 < rows <= MAX_ROWS or len(message.keys) > MAX_ENTRIES:
+            raise ProtocolError("malformed", "the work counter has an invalid size")
+        keys = np.array(message.keys, np.int64)
+        counts = np.array(message.differences, np.int64).reshape(rows, -1).cumsum(axis=0)
+        if (keys[1:] <= keys[:-1]).any() or counts.min() < 0 or counts.max() > MAX_TOKENS:
+            raise ProtocolError("malformed", "the work counter has values out of range")
+        return cls(keys, counts)
+
+    def to_hex(self) -> str:
+        """Return the protobuf message in hexadecimal, as a checkpoint stores it."""
+        return self.to_wire().SerializeToString().hex()
+
+    @classmethod
+    def from_hex(cls, text: str) -> WorkCounter:
+        """Parse the result of `to_hex`."""
+        return cls.from_wire(peer_pb2.WorkCounter.FromString(bytes.fromhex(text)))
+
+    def _expand(self, keys: _Array, rows: int) -> _Array:
+        """Return a copy of the counts for a superset of the keys. If the slices differ, each has what all have had."""
+        counts = np.zeros((rows, len(keys)), np.int64)
+        known = self._counts if rows == len(self._counts) else self._counts.min(axis=0)
+        counts[:, keys.searchsorted(self._keys)] = known
+        return counts
+
+    def _subtract_from(self, other: WorkCounter) -> _Array:
+        keys = np.union1d(self._keys, other._keys)
+        rows = max(len(self._counts), len(other._counts))
+        return other._expand(keys, rows) - self._expand(keys, rows)
+
+
+def _key_of(peer_id: str) -> int:
+    return zlib.crc32(peer_id.encode())
+
+
+def _mean_work(counts: _Array) -> int:
+    return min(int(counts.sum(dtype=float)) // len(counts), MAX_TOKENS)
+
+
+def _drop_smallest(keys: _Array, counts: _Array) -> WorkCounter:
+    if len(keys) <= MAX_ENTRIES:
+        return WorkCounter(keys, counts)
+    kept = np.sort(counts.sum(axis=0, dtype=float).argsort(kind="stable")[-MAX_ENTRIES:])
+    return WorkCounter(keys[kept], counts[:, kept])
