@@ -119,7 +119,9 @@ def _find_cause(view: SwarmView, group: Group) -> Cause | None:
         return Cause.UNTRAINED if view.needs_state else Cause.MORE_WORK
     if own.init_hash != theirs.init_hash and _is_left_out(view, group) and view.is_rejected_by(group):
         return Cause.UNRELATED  # They will not follow this peer, and different initial weights cannot be averaged.
-    looks_damaged = view.is_rejected_by(group) or _has_higher_loss(own, theirs)
+    # A partner whose loss has not risen only trails the others.
+    is_worse = _has_higher_loss(own, theirs) and (view.has_loss_risen or not is_same_model)
+    looks_damaged = is_worse or view.is_rejected_by(group)
     return Cause.DAMAGED if looks_damaged and view.can_measure and view.is_majority(group.holders) else None
 
 
@@ -143,7 +145,7 @@ def _find_margin(view: SwarmView, group: Group, cause: Cause, is_in_time: bool) 
 
 def is_contested(view: SwarmView, group: Group) -> bool:
     """Return whether only one member's word, online or not, says that peers who train together are behind."""
-    if not (group.sole_trainer and view.partners) or view.needs_state:
+    if not (group.sole_trainer and view.partners - group.holders) or view.needs_state:
         return False
     others = [each for name, each in view.last_seen.items() if name != group.sole_trainer]
     return not any(each.generation == view.generation and each.is_far_ahead_of(view.own) for each in others)

@@ -121,6 +121,7 @@ class StateReplacer:
             others={},
             origin=replica.status.origin,
             can_measure=self._validator.can_compare,
+            has_loss_risen=bool(self._validator.monitor.alarms),
         )
 
     def replace_state(self, state: State) -> None:

@@ -37,6 +37,7 @@ class SwarmView:
         now_s: Unix time.
         origin: See `peer.replica.state.State`.
         can_measure: Whether this peer can compute a loss.
+        has_loss_risen: Whether this peer's validation loss is clearly above its best one.
         last_seen: The last summaries of all members, online or not, as far as they have been looked up.
         peer_id: This peer's id.
     """
@@ -48,6 +49,7 @@ class SwarmView:
     now_s: float = 0.0
     origin: Projection = ()
     can_measure: bool = True
+    has_loss_risen: bool = False
     last_seen: Mapping[str, StateSummary] = field(default_factory=dict)
     peer_id: str = ""
 

@@ -397,15 +397,15 @@ class StateSync:
         replica = self._replica
         voters, _ = await collect_ballots(self._members, replica)
         view = self._view([candidate.donor, *voters])  # The donor may have left.
-        challenger = next((each for each in self._find_challengers(view) if _is_source(each.group, candidate)), None)
-        group = challenger.group if challenger else None
+        group = next((each for each in find_groups(view) if _is_source(each, candidate)), None)
         measuring_s = 0.0
 
         def consider(cancelled: Callable[[], bool]) -> Decision:
             nonlocal measuring_s
             began_s = replica.clock.now()
             decision = OUTDATED
-            if challenger is not None:
+            # This peer may have trained on since the members were asked.
+            if challenger := self._find_source(replace(view, own=replica.summary), candidate):
                 decision = self._replacer.consider(candidate.state, challenger, candidate.is_confirmed, cancelled)
             measuring_s = replica.clock.now() - began_s
             self._log_decision(decision, candidate)
@@ -428,6 +428,9 @@ class StateSync:
             if decision.reason in ("worse", "non-finite") or (was_contested and decision.reason == "unproven"):
                 self._set_rejected(group.holders if group else suspects)
         return decision
+
+    def _find_source(self, view: SwarmView, candidate: Candidate) -> Challenger | None:
+        return next((each for each in self._find_challengers(view) if _is_source(each.group, candidate)), None)
 
     async def _follow_holders(self, group: Group, delay_s: float) -> None:
         """Move on to the round that the holders of an adopted model have reached while this peer was measuring it."""
