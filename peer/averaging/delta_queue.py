@@ -12,6 +12,7 @@ import math
 import random
 from collections import deque
 from concurrent.futures import Future
+from statistics import fmean
 from typing import NamedTuple
 
 from peer.averaging.clipping import DeltaClipper
@@ -29,6 +30,9 @@ MAX_MEASUREMENTS = 8
 
 MIN_MEASURED_PULL = 1e-6
 """A smaller pull changes nothing. Such a partner only follows this peer, so it is behind without being harmful."""
+
+MIN_COUNTED_SHARE = 0.1
+"""A delta brings the partner's work unless clipping and distrust leave less than this fraction of it."""
 
 MAX_UNMEASURED = 32
 """Number of consecutive deltas without a gradient after which the user is warned."""
@@ -91,7 +95,7 @@ class DeltaQueue:
             A future that completes when the delta has been applied.
         """
         self.update_trust()
-        self._clip(exchange)
+        unclipped_share = self._clip(exchange)
         exchange.trust = self._stats.trust.trust(exchange.partner)
         self.pending.append(exchange)
         delta, step = exchange.delta, self._replica.status.step
@@ -108,7 +112,7 @@ class DeltaQueue:
             batches = range(len(delta.layout.batches))
             sample = delta.take_sample(self._random.sample(batches, len(batches))) if is_measured else None
             replica.add_delta(delta, exchange.factor)
-            if exchange.trust:
+            if exchange.trust * unclipped_share >= MIN_COUNTED_SHARE:
                 replica.count_exchange(work, exchange.slices, self._slices)
             if sample is not None:
                 slope = math.nan
@@ -136,11 +140,14 @@ class DeltaQueue:
         else:
             self.fault = self.fault or error
 
-    def _clip(self, exchange: Exchange) -> None:
+    def _clip(self, exchange: Exchange) -> float:
+        """Clip a delta, and return the mean factor by which its elements have been multiplied."""
         delta, model_rms = exchange.delta, exchange.model_norm / math.sqrt(self._size)
-        delta.scale_(self._clipper.clip(delta.norms, delta.layout.sizes, model_rms))
+        factors = self._clipper.clip(delta.norms, delta.layout.sizes, model_rms)
+        delta.scale_(factors)
         if self._stats.trust.is_trusted(exchange.partner):
             self._clipper.record(exchange.partner, delta.norms, delta.layout.sizes, model_rms)
+        return fmean(factors.values(), [delta.layout.sizes[name] for name in factors])
 
     # ------------------------------------------------------------------ on the training thread
 

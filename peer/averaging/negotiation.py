@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 from peer.errors import ProtocolError, Refusal, refusal_from_peer
 from peer.net.records.summary import StateSummary, check_lag, check_partner
+from peer.net.records.token_count import MIN_WORK_WEIGHT
 from peer.net.version import check_protocol
 from peer.net.wire.peer_pb2 import Answer, Offer
 
@@ -33,7 +34,7 @@ def check_offer(offer: Offer, run_id: str, own: StateSummary, max_lag: int, slic
     """Check that an offer is well formed and comes from a peer whose weights can be averaged with this peer's.
 
     The refusal reasons are, in order of precedence: "protocol", "run", "malformed", the reasons of
-    `peer.net.records.summary.check_partner`, and "lag".
+    `peer.net.records.summary.check_partner`, "lag" and "busy".
 
     Args:
         offer: The initiator's offer.
@@ -53,7 +54,15 @@ def check_offer(offer: Offer, run_id: str, own: StateSummary, max_lag: int, slic
         return Refusal(error.reason, error.detail)
     if fault := _find_fault(offer, slices):
         return Refusal("malformed", f"the offer is malformed: {fault}; upgrade the initiator")
-    return check_partner(own, other) or check_lag(own, other, max_lag)
+    return check_partner(own, other) or check_lag(own, other, max_lag) or _check_overwrite(own, other)
+
+
+def _check_overwrite(one: StateSummary, other: StateSummary) -> Refusal | None:
+    """Keep a peer without weight, such as one before its first step, from copying a model that has less work."""
+    light, heavy = sorted((one, other), key=lambda each: each.work_weight)
+    if light.work_weight == MIN_WORK_WEIGHT < heavy.work_weight and light.tokens > heavy.tokens and not heavy.is_done:
+        return Refusal("busy", "the exchange would overwrite the model that has more work; retry later")
+    return None
 
 
 def _find_fault(offer: Offer, slices: int) -> str | None:

@@ -4,18 +4,19 @@ Work is the count that travels with the weights (`peer.net.records.work_counter`
 close hold the same model, and average. Of any other two models, the holders of the one with less work download the
 other, and measure both on data that its donors cannot know. Neither rounds nor the number of holders choose the winner.
 
-A model is given up for one without more work only if it is unusable, rolled back or damaged, or if the run has ended on
-another (`Cause`).
-
 A count is a claim, so the fewer members vouch for it, the lower the loss has to be (`_find_margin`). In particular,
-peers that train together accept neither a higher loss nor an earlier round from one member. That member loses nothing
-if it is honest, because it then moves to their round, and averages with them if they still decline (`find_alignment`).
+peers that train together accept neither a higher loss nor an earlier round from one member. Such a member moves on to
+their round instead (`find_later_round`).
+
+A model is given up for one without more work only if it is unusable, rolled back or rejected by the others, or if the
+run has ended on another (`Cause`).
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from enum import StrEnum
 from typing import NamedTuple
 
@@ -40,8 +41,8 @@ class Cause(StrEnum):
     UNTRAINED = "untrained"
     ROLLBACK = "rollback"
     DAMAGED = "damaged"
+    REJECTED = "rejected"
     FINAL = "final"
-    UNRELATED = "unrelated"
 
 
 class Challenger(NamedTuple):
@@ -80,13 +81,6 @@ class Decision(NamedTuple):
     detail: str
 
 
-class Alignment(NamedTuple):
-    """The arguments of `Replica.set_round` with which a peer rejoins others and keeps its model."""
-
-    round: int
-    gap_tokens: int
-
-
 # ------------------------------------------------------------------ which models to download
 
 
@@ -117,8 +111,8 @@ def _find_cause(view: SwarmView, group: Group) -> Cause | None:
     # The hash decides between initial weights that have been trained equally little.
     if not is_same_model and (theirs.tokens, own.init_hash) > (own.tokens, theirs.init_hash):
         return Cause.UNTRAINED if view.needs_state else Cause.MORE_WORK
-    if own.init_hash != theirs.init_hash and _is_left_out(view, group) and view.is_rejected_by(group):
-        return Cause.UNRELATED  # They will not follow this peer, and different initial weights cannot be averaged.
+    if _is_left_out(view, group) and view.is_rejected_by(group):
+        return Cause.REJECTED
     # A partner whose loss has not risen only trails the others.
     is_worse = _has_higher_loss(own, theirs) and (view.has_loss_risen or not is_same_model)
     looks_damaged = is_worse or view.is_rejected_by(group)
@@ -136,10 +130,11 @@ def _find_margin(view: SwarmView, group: Group, cause: Cause, is_in_time: bool) 
     if is_contested(view, group) and (_count_lead(view, group) < 0 or _is_unverifiable(view, group)):
         return None
     # Without an organizer, anybody may have started the run earlier.
-    if group.sole_trainer and (_is_leap(view, group) or (view.run.has_organizer and not is_in_time)):
+    is_doubtful = (_is_leap(view, group) and not view.run.non_iid) or (view.run.has_organizer and not is_in_time)
+    if group.sole_trainer and is_doubtful:
         return -NOISE_MARGIN
     if is_contested(view, group):
-        return -NOISE_MARGIN if view.run.non_iid else 0.0
+        return 0.0
     return _usual_margin(view)
 
 
@@ -158,8 +153,14 @@ def find_unverifiable(view: SwarmView) -> list[Group]:
 
 
 def _is_unverifiable(view: SwarmView, group: Group) -> bool:
-    """Return whether no loss can check a claim, and no later round shows that this peer's model has been idle."""
-    return (view.run.non_iid or not view.can_measure) and _count_lead(view, group) <= 0
+    """Return whether a peer that cannot measure a loss has no other evidence for one member's claim either.
+
+    A later round shows that this peer's model has been idle. A member that has done more of its work than the peers
+    that train it now has been seen to be faster than they are.
+    """
+    own_work = sum(map(view.counter.work_of, {view.peer_id, *view.partners}))
+    is_faster = sum(map(view.counter.work_of, group.holders)) > own_work
+    return not (view.can_measure or _count_lead(view, group) > 0 or is_faster)
 
 
 def _is_in_time(view: SwarmView, group: Group, groups: Sequence[Group]) -> bool:
@@ -219,37 +220,37 @@ def decide_replacement(view: SwarmView, challenger: Challenger, new_tokens: int,
     evidence = f"that model has been trained on {counts}"
     if losses is not None:
         evidence += f"; its loss is {losses.donor:.3f}, compared with {losses.own:.3f}"
-        reference = losses.own if cause is Cause.DAMAGED else max(losses.own, losses.untrained)
+        reference = max(losses.own, losses.untrained)
         if losses.donor > with_margin(reference - losses.conceded, _usual_margin(view)):
             return Decision(False, "worse", evidence)
-        if losses.donor > with_margin(reference, margin):
+        if losses.donor > with_margin(reference if margin > 0 else losses.own, margin):
             return Decision(False, "unproven", f"only a lower loss could confirm the claim that {evidence}")
-    details = {Cause.UNTRAINED: "this peer had no trained weights", Cause.FINAL: "most peers have ended on this model"}
+    details = {
+        Cause.UNTRAINED: "this peer had no trained weights",
+        Cause.REJECTED: f"the others have found this peer's model worse, or have no eval_fn to verify it; {evidence}",
+        Cause.FINAL: "most peers have ended on this model",
+    }
     return Decision(True, cause, details.get(cause, evidence))
 
 
 # ------------------------------------------------------------------ rejoining without a download
 
 
-def find_alignment(view: SwarmView) -> Alignment | None:
-    """Return how a peer that is alone with the most work rejoins others who would otherwise stay behind.
+def find_later_round(view: SwarmView) -> int | None:
+    """Return the round to which a peer that is alone with the most work moves on, if others are at a later one.
 
-    Rounds are only the run's clock, so it takes their later round if it can then average with them, or if they train
-    together. If they have declined its model, it averages with them whatever their count.
+    Rounds are only the run's clock. The peer gives up the rounds in between if it can then average with the others, or
+    if they train together and would not go back for it.
     """
     own = view.own
     if view.needs_state or view.partners or own.is_final:
         return None
     for group in (groups := find_groups(view)):
         theirs = group.summary
-        if theirs.is_final or theirs.tokens > own.tokens or not _is_in_time(view, group, groups):
-            continue
-        is_related = own.init_hash == theirs.init_hash
-        if _is_left_out(view, group) and view.is_rejected_by(group) and is_related:
-            return Alignment(theirs.round, own.tokens - theirs.tokens + own.recent_tokens)
-        is_close = is_related and not own.is_far_ahead_of(theirs) and not _is_leap(view, group)
-        if _count_lead(view, group) > 0 and (is_close or _is_left_out(view, group)):
-            return Alignment(theirs.round, 0)
+        is_later = _count_lead(view, group) > 0 and _is_in_time(view, group, groups) and not theirs.is_final
+        would_average = view.can_average(replace(own, round=theirs.round), theirs) and not _is_leap(view, group)
+        if is_later and theirs.tokens <= own.tokens and (would_average or _is_left_out(view, group)):
+            return theirs.round
     return None
 
 

@@ -122,6 +122,7 @@ class StateReplacer:
             origin=replica.status.origin,
             can_measure=self._validator.can_compare,
             has_loss_risen=bool(self._validator.monitor.alarms),
+            counter=replica.state.counter,
         )
 
     def replace_state(self, state: State) -> None:
@@ -282,7 +283,7 @@ class StateReplacer:
             Cancelled: If `cancelled` returns True during a measurement.
         """
         view = self.view
-        own = self.replica.state.counter
+        own = view.counter
         state.counter = state.counter.limit(challenger.group.summary.tokens)  # The holders outvote the donor.
         try:
             losses = self._measure(state, cancelled)

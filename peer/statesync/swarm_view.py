@@ -12,6 +12,7 @@ from typing import NamedTuple
 from peer.membership.quorum import find_majority
 from peer.net.records.fingerprint import MAX_DISTANCE, Projection
 from peer.net.records.summary import ID_PREFIX, RoundLimits, Stage, StateSummary, check_lag, check_partner
+from peer.net.records.work_counter import WorkCounter
 from peer.run.amendment import Amendment
 
 
@@ -40,6 +41,7 @@ class SwarmView:
         has_loss_risen: Whether this peer's validation loss is clearly above its best one.
         last_seen: The last summaries of all members, online or not, as far as they have been looked up.
         peer_id: This peer's id.
+        counter: The work of each member in this peer's model.
     """
 
     run: RunTerms
@@ -52,6 +54,7 @@ class SwarmView:
     has_loss_risen: bool = False
     last_seen: Mapping[str, StateSummary] = field(default_factory=dict)
     peer_id: str = ""
+    counter: WorkCounter = field(default_factory=WorkCounter)
 
     @property
     def generation(self) -> int:

@@ -29,12 +29,11 @@ from peer.statesync.ballots import collect_ballots, read_ballots
 from peer.statesync.donors import Backoff, rank_donors
 from peer.statesync.fetcher import Candidate, StateFetcher
 from peer.statesync.replacement import (
-    Alignment,
     Cause,
     Challenger,
     Decision,
-    find_alignment,
     find_challengers,
+    find_later_round,
     find_unverifiable,
     is_contested,
 )
@@ -215,7 +214,7 @@ class StateSync:
         # Each side compares its present count with the other's record, so both may believe that they are ahead.
         min_tokens = view.own.tokens - 2 * self._members.record_age_s * (clock.work_per_s + clock.others_per_s)
         apart = [each for each in view.others.values() if not view.can_average(view.own, each)]
-        if not (any(each.tokens >= min_tokens for each in apart) or find_alignment(view)):
+        if not (any(each.tokens >= min_tokens for each in apart) or find_later_round(view)):
             self._inquiries.reset_pause()
             return None
         if runtime.monotonic() < self._inquiries.next_s:
@@ -297,10 +296,10 @@ class StateSync:
         if not self._replica.is_auxiliary:
             if declined := find_unverifiable(view):
                 self._set_rejected(name for each in declined for name in each.holders)
-            may_align = not (view.partners or self._choose(voters, challengers))
-            if may_align and (alignment := find_alignment(self._view(answers))):
-                logger.info("moving to round %d of the other peers, and keeping this peer's model", alignment.round)
-                self._align(alignment)
+            may_move = not (view.partners or self._choose(voters, challengers))
+            if may_move and (round := find_later_round(self._view(answers))):
+                logger.info("moving to round %d of the other peers, and keeping this peer's model", round)
+                self._move_to(round)
         if is_waiting:  # One member could stall this peer, so its claim is followed up once this peer has partners.
             lone = [each for each in challengers if each.group.sole_trainer and not is_contested(view, each.group)]
             # A newcomer needs the less advanced of two such models in order to judge the other.
@@ -311,17 +310,18 @@ class StateSync:
         self.has_met_swarm = choice is None and any(map(self._is_possible, answers))
         return choice
 
-    def _align(self, alignment: Alignment) -> None:
+    def _move_to(self, round: int, gap_tokens: int = 0) -> None:
+        """Call `Replica.set_round` after the current step, unless the state has been replaced by then."""
         replica = self._replica
         status = replica.status
 
-        def align() -> None:
+        def move() -> None:
             if replica.revision == status.revision and not replica.status.is_final:
                 passed = replica.clock.round - status.round  # A slow step delays this command.
                 last = replica.clock.amendment.last_round(self._run.rounds)
-                replica.set_round(min(alignment.round + passed, last), alignment.gap_tokens)
+                replica.set_round(min(round + passed, last), gap_tokens)
 
-        replica.queue.send("alignment", align)
+        replica.queue.send("round", move)
 
     @property
     def _needs_state(self) -> bool:
@@ -397,15 +397,15 @@ class StateSync:
         replica = self._replica
         voters, _ = await collect_ballots(self._members, replica)
         view = self._view([candidate.donor, *voters])  # The donor may have left.
-        group = next((each for each in find_groups(view) if _is_source(each, candidate)), None)
+        challenger = next((each for each in self._find_challengers(view) if _is_source(each.group, candidate)), None)
+        group = challenger.group if challenger else None
         measuring_s = 0.0
 
         def consider(cancelled: Callable[[], bool]) -> Decision:
             nonlocal measuring_s
             began_s = replica.clock.now()
             decision = OUTDATED
-            # This peer may have trained on since the members were asked.
-            if challenger := self._find_source(replace(view, own=replica.summary), candidate):
+            if challenger is not None:
                 decision = self._replacer.consider(candidate.state, challenger, candidate.is_confirmed, cancelled)
             measuring_s = replica.clock.now() - began_s
             self._log_decision(decision, candidate)
@@ -429,9 +429,6 @@ class StateSync:
                 self._set_rejected(group.holders if group else suspects)
         return decision
 
-    def _find_source(self, view: SwarmView, candidate: Candidate) -> Challenger | None:
-        return next((each for each in self._find_challengers(view) if _is_source(each.group, candidate)), None)
-
     async def _follow_holders(self, group: Group, delay_s: float) -> None:
         """Move on to the round that the holders of an adopted model have reached while this peer was measuring it."""
         if delay_s < (self._run.round_seconds or self._replica.status.round_s) or group.summary.is_done:
@@ -441,7 +438,7 @@ class StateSync:
         for present in find_groups(view)[:1]:
             round = min(present.summary.round, group.summary.round + self._run.limits.max_rounds(delay_s))
             if round > view.own.round:
-                self._align(Alignment(round, present.summary.tokens - view.own.tokens))
+                self._move_to(round, present.summary.tokens - view.own.tokens)
 
     def _log_decision(self, decision: Decision, candidate: Candidate) -> None:
         donor = candidate.donor.peer_id
@@ -456,7 +453,7 @@ class StateSync:
         if decision.reason == "worse" and not self._run.exchange.non_iid:
             detail += f". {NON_IID_ADVICE}"
         self.obstacle = f"this peer has {detail}" if decision.reason == "worse" else ""
-        self._events.write(StateDecision(round, donor, decision.replaces, decision.reason, detail))
+        self._events.write(StateDecision(round, donor, decision.replaces, str(decision.reason), detail))
 
 
 def _may_follow(replica: AuxiliaryReplica, challenger: Challenger) -> bool:

@@ -210,7 +210,7 @@ def test_training_survives_running_out_of_memory_in_the_optimizer(optimizer: str
             raise torch.OutOfMemoryError
 
     peer = trainer(optimizer, "twin", dtype, offloaded)
-    peer.replica.set_round(1, 0)  # the learning rate starts at zero
+    peer.replica.set_round(1)  # the learning rate starts at zero
     CARD.before_op = allocate
     for failing in ("zeros_like", "", "_foreach_sqrt", ""):  # while the state is created, and while it is updated
         before = {name: weight.detach().cpu() for name, weight in peer.state.weights.items()}

@@ -37,6 +37,7 @@ from peer.statesync.replacement import Group
 from peer.statesync.replacer import StateReplacer
 from peer.system.event_log import EventLog
 from peer.system.home import Home
+from tests.support.false_claims import claim
 from tests.support.memory_swarm import MemorySwarm, real_time_run, saved_state
 from tests.support.messages import collect_messages
 from tests.support.second_device import twin
@@ -321,7 +322,7 @@ def test_a_checkpoint_is_loaded_completely_or_not_at_all(optimizer: str, steps: 
 @pytest.mark.parametrize(("optimizer", "offloaded"), [("adamw", True), ("lordo", False)])
 def test_a_donors_state_is_adopted_only_after_it_has_been_measured(optimizer: str, offloaded: bool) -> None:
     donor = Peer(optimizer, seed=8)
-    donor.replica.set_round(50, 0)
+    claim(donor.replica, 50, 10**6)
     served = on_host(donor.replica.capture())
     group = Group(frozenset({"ben", "cat"}), donor.replica.summary)
     actions = []

@@ -23,6 +23,7 @@ from peer.system import runtime
 from tests.statesync.fake_donor import RUN as DONOR_RUN
 from tests.statesync.fake_donor import FakeDonor, start_client, start_donors
 from tests.statesync.joiner import Joiner
+from tests.support.false_claims import counter_of
 from tests.support.memory_swarm import MemorySwarm
 from tests.support.script import Script
 
@@ -51,7 +52,7 @@ async def test_nobody_can_claim_more_progress_than_the_time_allows(
     run = run.sign(Identity.generate(), runtime.time() - 86_400 * days)
     hub = MemoryHub()
     for donor in await start_donors(hub, run, eve=round, mal=round):
-        donor.state.tokens = tokens
+        donor.state.counter = counter_of(tokens)
     assert await Joiner(hub, tmp_path, run=run).catch_up() == is_adopted
 
 

@@ -69,7 +69,7 @@ async def test_the_first_peer_to_finish_waits_for_the_others(tmp_path: Path) -> 
     swarm = MemorySwarm(tmp_path, tiny_run(rounds=7, peers=2, inner_steps=None, round_seconds=10.0))
     await swarm.join_and_exchange("ann", "ben")
     await swarm.train(2, "ann", "ben")
-    await swarm.between_steps("ann", lambda state: swarm.node("ann").replica.set_round(6, state.tokens))
+    await swarm.between_steps("ann", lambda _: swarm.node("ann").replica.set_round(6))
     await swarm.end()
     assert swarm.events("ann", "exchange")[-1]["partner_round"] == 7
 

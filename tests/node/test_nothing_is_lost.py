@@ -269,7 +269,7 @@ async def test_slow_joiner_at_a_later_round_adopts_the_model_of_returning_daemon
     await swarm.until(lambda: len(swarm.events("new", "exchange")) >= 3)
     await swarm.until(lambda: swarm.events("new", "round")[-1]["loss"] < 0.9 * alone)
     await swarm.stop()
-    assert swarm.events("new", "state-decision")[0]["reason"] == "no-worse"
+    assert swarm.events("new", "state-decision")[0]["reason"] == "more-work"
     assert saved_state(swarm, "new", "replaced").round > last_round
     for name, count in before.items():
         later = [each["loss"] for each in swarm.events(name, "round")[count:] if each["steps"] > 2]  # less noisy

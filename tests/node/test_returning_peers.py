@@ -17,6 +17,7 @@ import peer
 from peer.run.definition import ExchangeConfig, OuterConfig
 from peer.system import runtime
 from tests.node.auxiliary_swarm import SERVERS, AuxiliarySwarm
+from tests.support.false_claims import claim
 
 pytestmark = pytest.mark.virtual
 
@@ -85,7 +86,7 @@ async def test_a_visitor_cannot_end_the_run_through_the_auxiliary_peer(tmp_path:
     async with volunteers(tmp_path, replace(RUN, tokens=12_000)) as swarm:
         await spend_an_evening(swarm)
         eve = swarm.node("eve").replica
-        await swarm.between_steps("eve", lambda state: eve.set_round(state.round + round, state.tokens + tokens))
+        await swarm.between_steps("eve", lambda state: claim(eve, state.round + round, state.tokens + tokens))
         await asyncio.sleep(10 * ROUND_S)
         await swarm.leave("eve")
         swarm.arrive("ann", "ben")
@@ -103,7 +104,7 @@ async def test_the_swarm_returns_to_the_model_from_before_a_visitor(tmp_path: Pa
         await spend_an_evening(swarm)
         evening = float(swarm.weights(SERVER).mean())
         eve = swarm.node("eve").replica
-        await swarm.between_steps("eve", lambda state: eve.set_round(state.round + lead, state.tokens + 10 * lead))
+        await swarm.between_steps("eve", lambda state: claim(eve, state.round + lead, state.tokens + 10 * lead))
         async with asyncio.timeout(100 * ROUND_S):
             while swarm.weights(SERVER).mean() > -2:
                 swarm.weights("eve").copy_(swarm.weights(SERVER) - (3 if lead else 0.1))
@@ -111,7 +112,7 @@ async def test_the_swarm_returns_to_the_model_from_before_a_visitor(tmp_path: Pa
         await swarm.leave("eve")
         swarm.arrive("ann")
         await swarm.train(6, "ann")
-        assert [each["reason"] for each in swarm.peers["ann"].events("state-decision")] == ["worse", "no-worse"]
+        assert [each["reason"] for each in swarm.peers["ann"].events("state-decision")] == ["worse", "more-work"]
         assert swarm.weights("ann").mean() > evening and swarm.weights(SERVER).mean() > evening
 
 
@@ -128,7 +129,7 @@ async def test_a_member_cannot_claim_the_end_of_a_run_that_was_signed_long_ago(t
         swarm.arrive("ann", "ben", "eve")
         await swarm.train(2, "eve")
         swarm.weights("eve").fill_(1.0)
-        await swarm.between_steps("eve", lambda _: swarm.node("eve").replica.set_round(990, 12_000))
+        await swarm.between_steps("eve", lambda _: claim(swarm.node("eve").replica, 990, 12_000))
         await swarm.train(4, "ann", "ben")
         assert max(swarm.round("ann"), swarm.round("ben")) < 8
 

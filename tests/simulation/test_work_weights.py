@@ -120,9 +120,11 @@ def test_the_rule_is_plain_training_alone_and_raises_the_rate_in_a_swarm(make_sw
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("link", "alarms"), [(Link(), set()), (Link(step_s=110), {"slow-device"}), (Link(up_mbit=6e-4), {"slow-upload"})]
+    ("link", "alarms"), [(Link(), set()), (Link(step_s=110), set()), (Link(up_mbit=6e-4), {"slow-upload"})]
 )
-def test_peer_too_slow_to_contribute_is_warned(link: Link, alarms: set[str], make_swarm: MakeSwarm) -> None:
+def test_a_slow_upload_raises_an_alarm_and_a_slow_device_does_not(
+    link: Link, alarms: set[str], make_swarm: MakeSwarm
+) -> None:
     round_s = max(4.0, link.step_s / 2)
     experiment = timed(make_experiment("peerloom", 2, "modulo", peers=2), 1000, round_s)
     swarm = make_swarm(make_world(experiment, Links((link, Link()))))

@@ -28,11 +28,13 @@ from peer.run.definition import Run
 from peer.statesync import blocks
 from peer.statesync.server import StateServer
 from peer.system import runtime
+from tests.support.false_claims import counter_of
 from tests.support.forwarding_stream import ForwardingStream
 from tests.support.manual_replica import ManualReplica
 from tests.support.memory_swarm import tiny_run
 
 LAG = 5
+ROUND_TOKENS = 1000
 RUN = tiny_run(rounds=100)
 RUN = replace(RUN, exchange=replace(RUN.exchange, max_lag=LAG))
 
@@ -76,13 +78,19 @@ class FakeDonor:
 
     async def publish(self, round: int, age_s: float = 0.0, tokens_per_s: float | None = None, **claims: Any) -> None:
         """Publish a record for the given round, backdated by `age_s`."""
+        self._count_work()
         expires_s = runtime.time() + LIFE_S - age_s
         member = Member(self.run.run_id, self.name, self.network.addresses, round, 0, expires_s)
         member = replace(member, claims=Claims(None, tokens_per_s), ticket=self.run.ticket(self.name))
         await self.network.publish(member.with_summary(replace(self.replica.summary, round=round, **claims)))
 
+    def _count_work(self) -> None:
+        """Give the model the work of the round that a test has set."""
+        self.state.counter = counter_of(max(self.state.tokens, ROUND_TOKENS * (1 + self.state.round)))
+
     async def serve(self, stream: IncomingStream) -> None:
         """Answer a request."""
+        self._count_work()
         if (message := await stream.receive(10)) is None:
             return
         if message.HasField("summary_request"):

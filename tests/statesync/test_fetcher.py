@@ -245,7 +245,7 @@ async def test_a_trained_peer_does_not_blame_the_first_donor_for_a_helpers_block
     joiner = Joiner(hub, tmp_path)
     joiner.replica.weights_status = "trained"
     assert await joiner.catch_up()
-    assert [event["reason"] for event in joiner.events("state-decision")] == ["no-worse"]
+    assert [event["reason"] for event in joiner.events("state-decision")] == ["more-work"]
     assert "?" not in blocks_by_donor(joiner.replica.state, *honest) and not blamed(joiner)
 
 

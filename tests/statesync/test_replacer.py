@@ -9,24 +9,31 @@ import pytest
 import torch
 
 import peer
+from peer.events import Alarm, Event
 from peer.net.records.fingerprint import SIZE
-from peer.net.records.summary import StateSummary
+from peer.net.records.summary import CLEAR_MARGIN, StateSummary
 from peer.net.records.validation import Validation
+from peer.net.records.work_counter import WorkCounter
 from peer.replica.replica import Replica
 from peer.replica.state import State
 from peer.replica.validator import Validator
-from peer.statesync.replacement import NOISE_MARGIN, Group
+from peer.statesync.replacement import NOISE_MARGIN, Cause, Challenger
 from peer.statesync.replacer import RecoveryPolicy, StateReplacer
+from peer.statesync.swarm_view import Group
 from peer.system.home import Home
+from tests.support.false_claims import claim, counter_of
 
 RUN = peer.Run("replaced", rounds=10, inner_steps=4)
 HOME = Home("unused")
 GROUP = Group(frozenset("bc"), StateSummary(8, tokens=800, init_hash="a"))
+AHEAD = Challenger(GROUP, Cause.MORE_WORK, CLEAR_MARGIN)
 
 
 def trained_replica(value: float, steps: int, init_hash: str = "a") -> Replica:
     weight = torch.nn.Parameter(torch.full((3,), value))
-    replica = Replica(RUN, State({"w": weight}, {}, init_hash=init_hash), torch.optim.Adam([weight]))
+    replica = Replica(
+        RUN, State({"w": weight}, {}, init_hash=init_hash), torch.optim.Adam([weight]), peer_id=str(value)
+    )
     for _ in range(steps):
         weight.grad = torch.full((3,), value)
         replica.step()
@@ -39,7 +46,7 @@ def replacer_of(replica: Replica) -> StateReplacer:
 
 def test_a_loaded_state_equals_the_saved_one_in_every_part() -> None:
     source, target = trained_replica(1.0, 3), trained_replica(2.0, 1, "b")
-    source.set_round(7, 700)
+    claim(source, 7, 700)
     source.record_validation(Validation(1.5, 7, "data"))
     saved = replace(source.capture(), generation=4, shard=5, extra={"cursor": 9})
     target.end_loop()
@@ -66,13 +73,13 @@ def test_a_state_without_an_optimizer_resets_the_optimizer() -> None:
 
 def test_a_new_round_reopens_a_final_model_and_outdates_what_was_measured_before() -> None:
     replica = trained_replica(1.0, 1)
-    replica.set_round(RUN.rounds, 40)
+    replica.set_round(RUN.rounds)
     replica.finalize()
     changes = Mock()
     replica.listeners.append(changes)
-    replica.set_round(3, 12)
+    replica.set_round(3)
     status = replica.status
-    assert (status.round, status.tokens, status.is_final, status.revision, changes.called) == (3, 12, False, 2, True)
+    assert (status.round, status.tokens, status.is_final, status.revision, changes.called) == (3, 1, False, 2, True)
 
 
 @pytest.mark.parametrize("init_hash", ["a", "b"])
@@ -80,24 +87,26 @@ def test_an_adopted_state_has_the_holders_round_and_the_peers_own_position(init_
     replica, donor = trained_replica(1.0, 2), trained_replica(5.0, 3, init_hash)
     replica.set_shard(3)
     origin = replica.state.origin
-    state = replace(donor.capture(), round=9, tokens=10**9, shard=8, origin=(7.0,) * SIZE)
+    state = replace(donor.capture(), round=9, counter=counter_of(10**9), shard=8, origin=(7.0,) * SIZE)
     group = Group(frozenset("bc"), StateSummary(8, tokens=800, init_hash=init_hash))
-    assert replacer_of(replica).consider(state, group).replaces
+    assert replacer_of(replica).consider(state, AHEAD._replace(group=group)).replaces
     own = replica.state
     assert torch.equal(own.weights["w"], donor.state.weights["w"])
     assert (own.round, own.tokens, own.step, own.work, own.shard) == (8, 800, 2, 2, 3)
     assert own.origin == (origin if init_hash == "a" else (7.0,) * SIZE)
 
 
-@pytest.mark.parametrize(("is_done", "is_final", "expected"), [(True, True, (9, 90)), (True, False, (6, 60))])
+@pytest.mark.parametrize(("is_done", "is_final", "expected"), [(True, True, (9, 3)), (True, False, (6, 3))])
 def test_a_peer_that_is_done_does_not_go_back_to_the_round_of_a_final_model(
     is_done: bool, is_final: bool, expected: tuple[int, int]
 ) -> None:
     replica = trained_replica(1.0, 2)
-    replica.set_round(9, 90)
+    claim(replica, 9, 90)
     replica.end_loop()
     summary = StateSummary(6, tokens=60, init_hash="a", is_done=is_done, is_final=is_final)
-    replacer_of(replica).consider(trained_replica(5.0, 3).capture(), Group(frozenset("bc"), summary))
+    replacer_of(replica).consider(
+        trained_replica(5.0, 3).capture(), AHEAD._replace(group=Group(frozenset("bc"), summary))
+    )
     assert (replica.state.round, replica.state.tokens) == expected
 
 
@@ -111,7 +120,7 @@ def test_the_old_weights_are_saved_first_and_a_rollback_forgets_the_best_loss(ge
     for method in (checkpoints.keep_replaced, checkpoints.save_in_background):
         method.side_effect = lambda state: saved.append(round(state.weights["w"][0].item()))
     state = replace(trained_replica(5.0, 1).capture(), generation=generation)
-    StateReplacer(validator, HOME, lambda _: None, checkpoints).consider(state, GROUP)
+    StateReplacer(validator, HOME, lambda _: None, checkpoints).consider(state, AHEAD)
     assert saved == [1, 5] and (validator.monitor is monitor) == (not generation)
 
 
@@ -121,8 +130,10 @@ def test_a_newcomer_with_other_data_adopts_a_model_whatever_it_has_learned_of_th
     run = replace(RUN, exchange=replace(RUN.exchange, non_iid=True))
     replica = Replica(run, State({"w": weight}, {}, init_hash="a"), torch.optim.Adam([weight]))
     replacer = StateReplacer(Validator(replica, lambda: weight[0], lambda _: None), HOME, lambda _: None)
-    group = Group(frozenset("b"), GROUP.summary, sole_trainer="b", min_gain=NOISE_MARGIN)
-    assert replacer.consider(trained_replica(donor_loss, 0).capture(), group).replaces
+    group = Group(frozenset("b"), GROUP.summary, sole_trainer="b")
+    assert replacer.consider(
+        trained_replica(donor_loss, 0).capture(), Challenger(group, Cause.UNTRAINED, -NOISE_MARGIN)
+    ).replaces
 
 
 def test_untrained_weights_do_not_displace_the_last_replaced_checkpoint() -> None:
@@ -130,8 +141,56 @@ def test_untrained_weights_do_not_displace_the_last_replaced_checkpoint() -> Non
     replacer = StateReplacer(
         Validator(trained_replica(1.0, 0), None, lambda _: None), HOME, lambda _: None, checkpoints
     )
-    assert replacer.consider(trained_replica(5.0, 1).capture(), GROUP).replaces
+    assert replacer.consider(trained_replica(5.0, 1).capture(), AHEAD).replaces
     assert not checkpoints.keep_replaced.called
+
+
+class MeasuringPeer:
+    """A peer with 100 steps of settled work, whose loss is the value of its weights."""
+
+    def __init__(self, loss: float) -> None:
+        self.replica = trained_replica(loss, 1)
+        claim(self.replica, 5, 100)
+        self.weight = self.replica.state.weights["w"].data
+        self.events: list[Event] = []
+        validator = Validator(self.replica, lambda: self.weight[0], lambda _: None)
+        self._replacer = StateReplacer(validator, HOME, self.events.append)
+
+    def consider(self, loss: float, counter: WorkCounter | None = None) -> str:
+        """Return the reason for the decision on a model, which by default descends from this peer's."""
+        state = replace(trained_replica(loss, 0).capture(), counter=counter or self.replica.state.counter.add("b", 9))
+        return self._replacer.consider(state, AHEAD).reason
+
+
+def test_margins_do_not_compound_until_training_has_made_up_for_them() -> None:
+    ann = MeasuringPeer(3.0)
+    assert [ann.consider(loss) for loss in (3.15, 3.28, 3.35)] == ["more-work", "more-work", "worse"]
+    ann.weight.fill_(2.0)
+    assert ann.consider(2.18) == "more-work"
+
+
+def test_a_loss_that_has_risen_by_training_does_not_keep_a_peer_from_following() -> None:
+    ann = MeasuringPeer(3.0)
+    assert ann.consider(2.9) == "more-work"
+    ann.weight.fill_(4.0)
+    assert ann.consider(4.2) == "more-work"
+
+
+def test_an_ancestor_is_not_adopted_whatever_its_holders_claim() -> None:
+    assert MeasuringPeer(3.0).consider(2.0, counter_of(50)) == "nothing-new"
+
+
+@pytest.mark.parametrize(
+    ("loss", "counter", "is_told"), [(2.9, None, False), (3.2, None, True), (2.9, WorkCounter().add("b", 500), True)]
+)
+def test_a_peer_that_loses_a_fork_or_gets_a_higher_loss_is_told_where_its_model_is(
+    loss: float, counter: WorkCounter | None, is_told: bool
+) -> None:
+    ann = MeasuringPeer(3.0)
+    assert ann.consider(loss, counter) == "more-work"
+    assert [isinstance(each, Alarm) and "--checkpoint replaced" in each.detail for each in ann.events] == [
+        True
+    ] * is_told
 
 
 def test_repeated_failures_roll_back_further_and_rare_ones_do_not() -> None:

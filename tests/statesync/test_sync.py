@@ -24,6 +24,7 @@ from tests.statesync.fake_donor import (
     start_donors,
 )
 from tests.statesync.joiner import BLOCK_ELEMENTS, BLOCKS, Joiner, PacedNetwork
+from tests.support.false_claims import counter_of
 from tests.support.memory_swarm import VIRTUAL_DEADLINE_S, MemorySwarm, tiny_run
 
 pytestmark = pytest.mark.virtual
@@ -222,7 +223,7 @@ async def test_one_download_suffices_on_a_slow_connection_while_the_swarm_trains
     async def advance(rounds: int = 1) -> None:
         for donor in donors:
             donor.state.round += rounds
-            donor.state.tokens = 10**6 * donor.state.round
+            donor.state.counter = counter_of(10**6 * donor.state.round)
             await donor.publish(donor.state.round)
 
     swarm.join("dan", network=PacedNetwork(swarm.hub, "dan", advance))  # two rounds per block

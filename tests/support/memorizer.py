@@ -15,6 +15,7 @@ from peer.lm.models import causal_lm
 from peer.net.records.validation import Validation
 from peer.replica.state import State, hash_model, state_of
 from peer.system.home import Home
+from tests.support.false_claims import counter_of
 
 STEPS = 400
 
@@ -35,6 +36,6 @@ def memorize(run: Manifest, folder: Path) -> State:
             optimizer.step()
     state.weights = state.anchor = {name: each.detach() for name, each in state.weights.items()}
     state.round = run.rounds - 100
-    state.tokens = state.round * run.tokens_per_step
+    state.counter = counter_of(state.round * run.tokens_per_step)
     state.validation = Validation(float(loss.detach()), state.round, validation.dataset)
     return state

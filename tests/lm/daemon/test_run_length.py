@@ -19,9 +19,9 @@ from peer.lm.daemon.plan import ProgressReporter
 from peer.lm.manifest import Manifest
 from peer.membership.member_list import MemberList
 from peer.net.memory_network import MemoryNetwork
-from peer.net.records.member import Claims, Member
+from peer.net.records.member import Claims
 from peer.net.records.summary import StateSummary
-from peer.net.records.token_count import plausible_speeds
+from peer.replica.outer_rule import SwarmSpeeds
 from peer.run.amendment import Amendment
 from peer.run.organizer import with_finish, with_rounds, with_tokens
 from peer.run.schedule import ScheduleConfig
@@ -119,37 +119,14 @@ def test_every_step_trains_even_the_first_and_the_last(limit: str, steps: float)
     assert len(rates) == math.ceil(steps) and min(rates) > 0.5 / 30
 
 
-def test_false_claims_of_a_minority_have_a_bounded_effect() -> None:
-    assert plausible_speeds(100, [*[100] * 5, 1e12, 1e12]) == [*[100] * 5, 1200, 1200]
-    assert plausible_speeds(100, [1e12]) == [1200]
-    assert plausible_speeds(100, [5000, 1e12], max_speed=5000) == [5000, 5000]
-    assert plausible_speeds(100, [100, 1, 1, 1, 1]) == [100, 1, 1, 1, 1]
+def test_peers_agree_on_the_step_size_of_a_swarm_whatever_their_own_speed() -> None:
+    speeds = [1000.0, 50.0, *[1.0] * 9]
+    growths = [SwarmSpeeds.of(own, speeds[:at] + speeds[at + 1 :], 10).growth for at, own in enumerate(speeds)]
+    assert growths == pytest.approx([growths[0]] * 11)
 
 
-@pytest.mark.parametrize("claimed", [128.0, 12_800.0])
-def test_a_claim_above_max_speed_spends_no_more_of_the_budget_than_an_honest_peer(claimed: float) -> None:
-    run = tiny_run(inner_steps=None, round_seconds=20.0).with_length(400 * 128, None, None)
-    replica = ManualReplica(replace(run, exchange=replace(run.exchange, max_speed=128)), {"w": torch.zeros(1)})
-    liar = Member(run.run_id, "liar", ("address",), 0, 0, math.inf, Claims(tokens_per_s=claimed))
-    while not replica.clock.has_run_ended:
-        replica.now_s += 1.0
-        replica.step(work=128)
-        replica.observe_swarm([liar.with_summary(replica.summary)], 1)
-        if replica.clock.round_is_over:
-            replica.end_round()
-    assert replica.state.step == pytest.approx(200, abs=2)
-
-
-def test_peers_with_different_gpus_agree_on_the_speed_of_the_swarm() -> None:
-    speeds = [150e3] * 5 + [60e3] * 4 + [20e3] * 11
-    for at, own in enumerate(speeds):
-        assert own + sum(plausible_speeds(own, speeds[:at] + speeds[at + 1 :])) == pytest.approx(sum(speeds))
-
-
-@pytest.mark.parametrize("others", [1, 2, 3, 7, 29])
-@pytest.mark.slow
-def test_a_peer_that_is_ten_times_as_fast_as_the_rest_is_counted_in_full(others: int) -> None:
-    assert plausible_speeds(100, [1000, *[100] * (others - 1)])[0] == 1000
+def test_the_false_speed_of_a_minority_at_most_doubles_the_learning_rate() -> None:
+    assert math.sqrt(SwarmSpeeds.of(100, [*[100] * 5, 1e12, 1e12], 7).slowdown) == 2
 
 
 def test_a_short_duration_keeps_a_warm_up() -> None:

@@ -1,0 +1,199 @@
+"""Peers whose speeds differ up to a thousandfold agree on the count, and keep the model with the most work."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+import peer
+from peer.net.records.validation import Validation
+from peer.run.definition import ExchangeConfig
+from peer.system import runtime
+from tests.support.false_claims import claim
+from tests.support.memory_swarm import MemorySwarm
+from tests.support.script import Script
+
+pytestmark = pytest.mark.virtual
+
+ROUND_S = 4.0
+RUN = peer.Run("counted", rounds=5000, round_seconds=ROUND_S, exchange=ExchangeConfig(per_round=4))
+NON_IID = replace(RUN, exchange=replace(RUN.exchange, non_iid=True))
+slow = pytest.mark.slow
+
+
+class Worker(Script):
+    """Moves its weights from 0 toward 1, farther with a larger batch. The loss falls from 4 to 3."""
+
+    def __init__(
+        self, swarm: MemorySwarm, name: str, batch: int = 1, step_s: float = 2.0, eval_s: float | None = 0.0
+    ) -> None:
+        super().__init__(swarm, name)
+        self.batch = batch
+        self.step_s = step_s
+        self.eval_s = eval_s
+        self.weight = nn.Parameter(torch.zeros(64))
+
+    @property
+    def count(self) -> int:
+        return self.optimizer.progress.work
+
+    @property
+    def trained(self) -> float:
+        return float(self.weight.detach().mean())
+
+    @property
+    def adoptions(self) -> list[str]:
+        return [each["reason"] for each in self.events("state-decision") if each["replaced"]]
+
+    def evaluate(self) -> float:
+        runtime.sleep(self.eval_s or 0.0)
+        return 3 + float((self.weight - 1).square().mean())
+
+    def main(self) -> bool:
+        inner = torch.optim.SGD([self.weight], lr=2e-4 * self.batch**0.5)
+        model = nn.ParameterDict({"w": self.weight})
+        eval_fn = None if self.eval_s is None else self.evaluate
+        self.optimizer = peer.Optimizer(self.swarm, model, inner, private_eval_fn=eval_fn)
+        while not self.optimizer.finished:
+            runtime.sleep(self.step_s)
+            self.weight.grad = self.weight.detach() - 1
+            self.optimizer.step(work=self.batch)
+            self.steps += 1
+        return self.optimizer.finish()
+
+
+def work_of(*workers: Worker) -> int:
+    return sum(each.batch * each.steps for each in workers)
+
+
+def alarms_of(swarm: MemorySwarm) -> set[str]:
+    return {each["what"] for name in swarm.peers for each in swarm.events(name, "alarm")}
+
+
+@pytest.mark.parametrize("batch", [1000, pytest.param(10, marks=slow)])
+async def test_two_gpus_take_turns_beside_a_weak_machine_that_stays_on(tmp_path: Path, batch: int) -> None:
+    swarm = MemorySwarm(tmp_path, RUN)
+    box = Worker(swarm, "box")
+    shifts = []
+    for name, rounds in (("ann", 30), ("ben", 30), ("ann", 5)):
+        shifts.append(Worker(swarm, name, batch))
+        await asyncio.sleep(rounds * ROUND_S)
+        await shifts[-1].stop()
+    await swarm.stop()
+    assert shifts[0].trained < shifts[1].trained < shifts[2].trained
+    assert 0.8 * work_of(box, *shifts) < shifts[2].count <= work_of(box, *shifts)
+    assert not box.adoptions and not alarms_of(swarm)
+
+
+@pytest.mark.parametrize("batch", [50, pytest.param(1000, marks=slow)])
+async def test_a_server_and_three_pcs_spend_one_budget(tmp_path: Path, batch: int) -> None:
+    budget = 80 * batch
+    swarm = MemorySwarm(tmp_path, replace(RUN, tokens=budget))
+    workers = [Worker(swarm, "server", batch), *(Worker(swarm, name) for name in ("ann", "ben", "cat"))]
+    assert all((await swarm.end()).values())
+    assert all(budget <= each.count <= work_of(*workers) < 1.1 * budget for each in workers)
+    assert not alarms_of(swarm)
+
+
+@pytest.mark.parametrize(
+    ("run", "step_s"),
+    [
+        (RUN, 10.0),
+        pytest.param(RUN, 1.0, marks=slow),
+        pytest.param(replace(RUN, round_seconds=None, inner_steps=4), 1.0, marks=slow),
+    ],
+)
+async def test_a_joiner_whose_evaluation_outlasts_rounds_downloads_once(
+    tmp_path: Path, run: peer.Run, step_s: float
+) -> None:
+    swarm = MemorySwarm(tmp_path, replace(run, tokens=int(600 / step_s)))
+    ann = Worker(swarm, "ann", step_s=step_s, eval_s=5 * ROUND_S)
+    await asyncio.sleep(100)
+    ben = Worker(swarm, "ben", step_s=step_s, eval_s=5 * ROUND_S)
+    assert all((await swarm.end()).values())
+    assert (ann.adoptions, ben.adoptions) == ([], ["untrained"])
+    assert ann.count == pytest.approx(work_of(ann, ben), abs=2) and ben.steps > ann.steps / 3
+
+
+KINDS_OF_RUN = [
+    pytest.param(RUN, 0.0, id="eval_fn", marks=slow),
+    pytest.param(RUN, None, id="no eval_fn"),
+    pytest.param(NON_IID, 0.0, id="non_iid", marks=slow),
+]
+
+
+@pytest.mark.parametrize(("run", "eval_s"), KINDS_OF_RUN)
+async def test_the_fork_with_more_work_wins_against_a_majority_that_is_told_so(
+    tmp_path: Path, run: peer.Run, eval_s: float | None
+) -> None:
+    swarm = MemorySwarm(tmp_path, run)
+    server = Worker(swarm, "server", 100, eval_s=eval_s)
+    others = [Worker(swarm, name, eval_s=eval_s) for name in ("ann", "ben", "cat")]
+    await asyncio.sleep(5 * ROUND_S)
+    swarm.hub.partition(["server"])
+    await asyncio.sleep(30 * ROUND_S)
+    trained = server.trained
+    swarm.hub.partition()
+    await asyncio.sleep(12 * ROUND_S)
+    await swarm.stop()
+    assert not server.adoptions
+    for each in others:
+        assert each.adoptions == ["more-work"] and each.alarms("model-replaced") and each.trained > trained
+
+
+@pytest.mark.parametrize("rounds_back", [0, pytest.param(15, marks=slow)])
+@pytest.mark.parametrize(("run", "eval_s"), KINDS_OF_RUN)
+async def test_one_member_cannot_rewind_peers_that_train_together(
+    tmp_path: Path, run: peer.Run, eval_s: float | None, rounds_back: int
+) -> None:
+    swarm = MemorySwarm(tmp_path, run)
+    *honest, eve = (Worker(swarm, name, 100, eval_s=eval_s) for name in ("ann", "ben", "eve"))
+    await eve.reach(20)
+    liar = swarm.node("eve").replica
+    trained = honest[0].trained
+    with swarm.node("eve").averager.suspend():  # It keeps its own model, and only serves it.
+        for _ in range(30):
+            eve.weight.data.zero_()
+            await swarm.between_steps(
+                "eve", lambda state: claim(liar, honest[0].round - rounds_back, state.tokens + 10**5)
+            )
+    await swarm.stop()
+    assert all(not each.adoptions and each.trained > trained for each in honest)
+
+
+async def test_a_stale_loss_does_not_separate_partners(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, RUN)
+    ann, ben = Worker(swarm, "ann"), Worker(swarm, "ben")
+    await ann.reach(16)
+    swarm.node("ann").replica.record_validation(Validation(2.689, 8, "shared"))
+    swarm.node("ben").replica.record_validation(Validation(0.916, 16, "shared"))
+    await ann.reach(26)
+    await swarm.stop()
+    assert ann.events("exchange")[-1]["round"] >= 24 and not ann.events("state-sync") + ben.events("state-sync")
+
+
+async def test_a_false_count_grows_no_faster_than_max_speed(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, replace(RUN, exchange=replace(RUN.exchange, max_speed=5)))
+    ann, eve = Worker(swarm, "ann"), Worker(swarm, "eve")
+    await eve.reach(1)
+    state = swarm.node("eve").replica.state
+    state.counter = state.counter.add("eve", 10**12)
+    for _ in range(80):
+        state.settled_tokens = 0  # so that the exchanges go on
+        await asyncio.sleep(ROUND_S / 4)
+    await swarm.stop()
+    assert 5 * 10 * ROUND_S < ann.count - ann.steps < 5 * 35 * ROUND_S
+
+
+@slow
+async def test_a_peer_above_max_speed_is_undercounted_by_all_and_named_with_the_cure(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, replace(RUN, tokens=600, exchange=replace(RUN.exchange, max_speed=5)))
+    ann, server = Worker(swarm, "ann"), Worker(swarm, "server", 1000)
+    assert all((await swarm.end()).values())
+    assert server.count == pytest.approx(ann.steps + 5 * server.step_s * server.steps, rel=0.15)
+    assert "--max-speed" in ann.alarms("distrust")[0]["detail"] and not ann.adoptions
