@@ -115,7 +115,7 @@ class Admission:
         """
         status = self._replica.status
         pacer = self._pacer
-        sweep_s = max(pacer.sweep_s, 0.0 if status.is_done else status.step_s)  # A delta waits for a step.
+        sweep_s = max(pacer.sweep_s, 0.0 if status.is_done else status.busy_s)  # A delta waits for a step.
         allowed_bits = pacer.sweep_s * pacer.allowance
         if offer.allowance_bits_per_s * sweep_s <= FASTER_RATIO * allowed_bits:
             return 0.0

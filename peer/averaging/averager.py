@@ -537,7 +537,10 @@ class Averager:
         After the last step, there is no training to leave time for, and the peers should agree as soon as possible.
         """
         status = self._replica.status
-        exchange_s = (status.round_s or FIRST_ROUND_S) / max(1, self._run.exchange.per_round)
+        round_s = status.round_s
+        if self._run.exchange.is_paced:  # The idle time follows from this interval, so it must not count.
+            round_s = self._run.round_seconds or (self._run.inner_steps or 0) * status.busy_s
+        exchange_s = (round_s or FIRST_ROUND_S) / max(1, self._run.exchange.per_round)
         if status.has_run_ended or (status.is_done and all(each.summary.is_done for each in self._members.live)):
             exchange_s = min(exchange_s, FINAL_EXCHANGE_S)
         cpu_s = self._cpu_s if self._replica.device.type == "cpu" and not status.is_done else 0.0

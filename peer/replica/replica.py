@@ -150,6 +150,7 @@ class Replica:
         self.sweep_s = math.inf
         self.useful_sweep_s = 0.0
         self._slowest_step_s = 0.0
+        self._busy_s = math.inf
         self._divergence: float | None = None
         self.outer = OuterSettings()
         self._steps_since_outer = 0
@@ -186,6 +187,7 @@ class Replica:
             shard=state.shard,
             step_s=clock.step_s,
             round_s=clock.round_s,
+            busy_s=min(self._busy_s, clock.step_s),
             is_stalled=clock.is_stalled,
             has_run_ended=clock.has_run_ended,
             has_loop_ended=clock.has_loop_ended,
@@ -457,9 +459,10 @@ class Replica:
         return self.run.exchange.work_weight(self.outer.speed_scale * self.clock.recent_work_per_s)
 
     def min_step_s(self, busy_s: float) -> float:
-        """Return the shortest time between the starts of two steps that take `busy_s` (see `step_pacing`)."""
+        """Record that a step took `busy_s`, and return the shortest time between two starts (see `step_pacing`)."""
         if not (max_steps := self.run.exchange.max_steps_per_sweep):
             return 0.0
+        self._busy_s = busy_s
         if not self.clock.step_s:  # A peer that stayed untrained for long would download the model of the others.
             return min_step_s(max_steps, busy_s, 0.0, 0.0)
         sweep_s = self.sweep_s if self._speeds.total > 1 and self.sweep_s < math.inf else 0.0

@@ -2,6 +2,9 @@
 
 Such a run ends when its token budget is spent, whoever has spent it. Without pacing, fast peers would spend it before
 the swarm has mixed, or before a slow peer has been through its data.
+
+The idle time follows from the duration of a sweep. Whatever schedules exchanges must therefore use the duration of a
+step without it (`ReplicaStatus.busy_s`), or else steps and sweeps would prolong each other without limit.
 """
 
 MAX_LEAD = 1.25
