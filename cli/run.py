@@ -34,7 +34,7 @@ from peer.run.definition import Run
 from peer.system.home import Home
 from peer.system.installation import installer_command
 from peer.system.progress import activity, loading_torch
-from peer.system.units import counted
+from peer.system.units import counted, parse_count
 
 from .forecast import command as forecast
 from .help import CONTEXT, Command, examples, model_option, option, settings
@@ -44,6 +44,12 @@ T = TypeVar("T")
 logger = logging.getLogger("peer")
 
 _options = settings("run", "bootstrap", "home")
+_max_speed = option(
+    "--max-speed",
+    metavar="COUNT",
+    help="Most tokens per second that count for one peer, such as 500K. Unless it is set, a run allows more than a "
+    "node with 8 GPUs can reach.",
+)
 
 
 @click.group(name="run", context_settings=CONTEXT)
@@ -60,6 +66,7 @@ def command() -> None:
 @settings("run", "init", "base", "lora", "load_in_4bit", "serve_base", "inner", "data", "tokens", "epochs", "duration")
 @settings("peers", "invitation_only", "bootstrap", "home")
 @option("--name", metavar="NAME", help="Name of the run.  [default: the model's name]")
+@_max_speed
 @activity("creating the run")
 def new(file: Path, data: tuple[str, ...], name: str | None, **flags: Any) -> None:
     """Write the manifest of a new run to FILE, signed with your organizer key.
@@ -67,6 +74,7 @@ def new(file: Path, data: tuple[str, ...], name: str | None, **flags: Any) -> No
     To start from an existing manifest, pass it with --run. The organizer key is required to amend the run
     and to invite or block peers. Like the join link, FILE admits whoever has it, unless the run is invitation-only.
     """
+    max_speed = _parse_speed(flags.pop("max_speed"))
     config = Config.load(flags)
     with loading_torch():
         from peer.lm.daemon.run_data import pin_corpus, pin_paths, plan_length
@@ -83,7 +91,7 @@ def new(file: Path, data: tuple[str, ...], name: str | None, **flags: Any) -> No
         config.load_in_4bit,
         config.base,
     )
-    run = replace(run, name=name or run.name, peers=config.peers or run.peers)
+    run = replace(run, name=name or run.name, peers=config.peers or run.peers).with_max_speed(max_speed)
     run = replace(run, data=replace(run.data, corpus=data or run.data.corpus))
     home = Home(config.home)
     saved = RunInputs.load(home)
@@ -256,11 +264,12 @@ _finish_in = option("--finish-in", type=int, metavar="ROUNDS", help="Decay the l
 @option("--tokens", metavar="TOTAL", help="New length of the run in tokens, such as 10B. Replaces all other limits.")
 @_lr
 @_finish_in
+@_max_speed
 @option("--invitation-only/--no-invitation-only", default=None, help="Void the shared join link, or accept it again.")
 @_start_over
 @_options
 def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_over: bool, **flags: Any) -> None:
-    """Extend the run, change its learning rate, finish it early, or make it invitation-only.
+    """Extend the run, change its learning rate or speed limit, finish it early, or make it invitation-only.
 
     A finished run can also be extended. In that case, the peers resume training when they are restarted.
     """
@@ -268,8 +277,9 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
     tokens = Config.of({"tokens": flags.pop("tokens")}).tokens
     lengths = sum(map(bool, (rounds, tokens, finish_in)))
     invitation_only = flags.pop("invitation_only")
-    if lengths > 1 or not (lengths or lr or invitation_only is not None):
-        raise ConfigError("specify --lr, --invitation-only, or one of --rounds, --tokens and --finish-in")
+    max_speed = _parse_speed(flags.pop("max_speed"))
+    if lengths > 1 or not (lengths or lr or max_speed or invitation_only is not None):
+        raise ConfigError("specify --lr, --max-speed, --invitation-only, or one of --rounds, --tokens and --finish-in")
     from peer.monitoring.run_progress import present_round, present_tokens
     from peer.run import organizer
 
@@ -283,6 +293,8 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
             new = organizer.with_rounds(new, run, present, rounds)
         if finish_in:
             new = organizer.with_finish(new, run, present, finish_in, spent)
+        if max_speed:
+            new = replace(new, max_speed=max_speed)
         if invitation_only is not None:
             access = replace(organizer.with_organizer(old.access, home), is_invitation_only=invitation_only)
             new = replace(new, access=access)
@@ -367,6 +379,14 @@ def _check_ranges(rounds: int | None, lr: float | None, finish_in: int | None) -
     ):
         if value is not None and not low <= value <= high:
             raise ConfigError(f"invalid value {value} for {flag}: expected a number from {low} to {high}")
+
+
+def _parse_speed(text: str | None) -> float | None:
+    if text is None:
+        return None
+    if not 1 <= (speed := parse_count(text)) <= 1e15:
+        raise ConfigError(f"invalid value {text} for --max-speed: expected a number from 1 to 1e15")
+    return float(speed)
 
 
 def _connect(flags: dict[str, Any], bootstraps: Sequence[str], run: Run, work: Callable[[Network], Awaitable[T]]) -> T:

@@ -51,6 +51,12 @@ FLOPS_PER_PARAMETER = 7
 MIN_STEP_S = 0.02
 """Assumed duration of a step of a model so small that launching its kernels takes longer than running them."""
 
+MAX_NODE_TFLOPS = 8 * 2500
+"""The peak rate of eight B200 GPUs in bfloat16. Training reaches about half of it at best."""
+
+MIN_FLOPS_PER_PARAMETER = 4
+"""Operations per parameter and token if the weights are frozen, as with LoRA."""
+
 _GROUP = re.compile(r"(?:([1-9]\d{0,5})x)?([a-z][^@]*|[\d.]+[km]?)@([^:]+)(?::(\d+(?:\.\d+)?)h)?", re.IGNORECASE)
 
 
@@ -88,6 +94,11 @@ class MachineGroup:
         """Return a group whose speed follows the model's size, given the size with which it has been measured."""
         tflops = self.tflops or self.tokens_per_s * FLOPS_PER_PARAMETER * parameters / 1e12
         return replace(self, tflops=tflops, tokens_per_s=0.0)
+
+
+def max_node_speed(parameters: float) -> float:
+    """Return a number of tokens per second that no node reaches with a model of this size, to two digits."""
+    return float(f"{1e12 * MAX_NODE_TFLOPS / (MIN_FLOPS_PER_PARAMETER * parameters):.2g}")
 
 
 def online_share(groups: Sequence[MachineGroup], in_shifts: bool) -> float:

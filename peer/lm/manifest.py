@@ -27,6 +27,7 @@ from torch import nn
 from peer.errors import ConfigError, ProtocolError
 from peer.lm.data import source
 from peer.lm.definition import MAX_WARMUP_SHARE, min_warmup_tokens
+from peer.lm.machines import max_node_speed
 from peer.lm.models import causal_lm, configs, hub, tokenizer
 from peer.lm.models.adapter_files import base_model_of, is_adapter, read_adapter, read_rank
 from peer.lm.models.base_files import BaseFiles, cache_folder
@@ -157,7 +158,7 @@ class Manifest(Run):
             raise ConfigError("specify either rounds or duration")
         if LENGTH_KEYS & table.keys() and "rounds" not in table:
             run = run.with_length(run.tokens, run.epochs, None if duration is None else parse_duration(str(duration)))
-        return run.check()
+        return (run if run.signature else run.with_max_speed()).check()
 
     @classmethod
     async def from_definition(cls, values: dict[str, Any], fetch: FetchFile, folder: Path) -> Self:
@@ -231,7 +232,7 @@ class Manifest(Run):
         Raises:
             PeerError: If the model cannot be downloaded or loaded.
         """
-        run = cls.without_weights(init, model, rank, load_in_4bit, base)
+        run = cls.without_weights(init, model, rank, load_in_4bit, base).with_max_speed()
         folder = hub.local_folder(origin := base_model_of(init, base))
         if run.lora is None:
             init_hash = causal_lm.weights_hash_of_folder(folder, run.config)
@@ -405,6 +406,11 @@ class Manifest(Run):
         """
         outer = replace(self.outer, orthogonalize=self.outer.orthogonalize and name == "muon")
         return replace(self, inner=replace(self.inner, optimizer=name), outer=outer).check()
+
+    def with_max_speed(self, max_speed: float | None = None) -> Self:
+        """Return a copy with the given `ExchangeConfig.max_speed`, by default its own or one for the model's size."""
+        max_speed = max_speed or self.exchange.max_speed or max_node_speed(_estimate_parameters(self.config))
+        return replace(self, exchange=replace(self.exchange, max_speed=max_speed))
 
     def _with_fine_tuning_defaults(self) -> Manifest:
         schedule = FINE_TUNING_SCHEDULE.stretched(self.rounds)
@@ -597,9 +603,9 @@ def _read_preset(name: str) -> dict[str, Any]:
 
 
 def _estimate_parameters(config: dict[str, Any]) -> float:
-    """Estimate the size of a transformer, in order to select the closest preset."""
+    """Estimate the size of a transformer, in order to select the closest preset and to bound its speed."""
     shape = configs.shape_of(config)
-    return max(1.0, 12.0 * shape.layers * shape.width**2 + shape.vocabulary * shape.width)
+    return max(1e3, 12.0 * shape.layers * shape.width**2 + shape.vocabulary * shape.width)
 
 
 def _fingerprints(folder: Path) -> set[str]:

@@ -259,6 +259,17 @@ def save_checkpoint(round: int, home: str = "home", run_id: str = "") -> Path:
     return checkpoint.save(Path(home), state, run_id or Manifest.load(Path("a.toml")).run_id).path
 
 
+def test_an_organizer_sets_and_amends_the_speed_limit() -> None:
+    run("new", "a.toml", "--model", "gpt-nano", "--max-speed", "500K")
+    manifest = Manifest.load(Path("a.toml"))
+    assert manifest.max_speed(stored().current) == 500_000
+    run("amend", "--max-speed", "2M", "--run", "a.toml")
+    run("amend", "--rounds", "30", "--run", "a.toml")
+    with pytest.raises(ConfigError, match="--max-speed"):
+        run("amend", "--max-speed", "0", "--run", "a.toml")
+    assert manifest.max_speed(stored().current) == 2_000_000
+
+
 def test_amendments_accumulate_and_an_extension_cancels_an_early_finish() -> None:
     run("new", "a.toml", "--model", "gpt-nano")
     save_checkpoint(4)
