@@ -8,6 +8,7 @@ from peer.averaging.averager import Averager
 from peer.membership.credits import claim_work, split_work
 from peer.membership.member_list import MemberList
 from peer.net.records.member import Claims
+from peer.node.absence import AbsenceMonitor
 from peer.node.config import SwarmConfig
 from peer.node.ending import Ending
 from peer.node.final_check import FinalCheck
@@ -46,6 +47,7 @@ class Components:
         self.replacer = StateReplacer(validator, home, events.write, self.checkpoints, self.averager.suspend)
         self.sync = StateSync(members, self.replacer, home, events)
         self.offline_alarm = OfflineModelAlarm(members, replica, events.write)
+        self.absence = AbsenceMonitor(members, replica, config.peers)
         self.ending = Ending(
             members,
             validator,
@@ -59,7 +61,9 @@ class Components:
     def claims(self) -> Claims:
         """The statistics that this peer publishes in its record."""
         work = claim_work(self._split_work(), self._members.peer_id, self._members.amendment.access.members)
-        return replace(self.averager.claims, work=work)
+        claims = replace(self.averager.claims, work=work)
+        is_waiting = self.replica.run.exchange.is_paced and not self.replica.may_step
+        return replace(claims, tokens_per_s=0.0) if is_waiting else claims
 
     def _split_work(self) -> dict[str, int]:
         state = self.replica.state

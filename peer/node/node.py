@@ -40,6 +40,7 @@ from peer.net.base import Network, describe_isolation
 from peer.net.join_link import JoinLink
 from peer.net.link_scope import describe_scope, shareable
 from peer.net.records.summary import Stage
+from peer.node.attendance import Wait
 from peer.node.availability import Availability
 from peer.node.components import Components
 from peer.node.config import SwarmConfig
@@ -81,9 +82,6 @@ MIN_SUSPEND_S = 30.0
 INVITATION_TIMEOUT_S = 45.0
 """Time after which an invited peer reports that no member has confirmed its invitation. It keeps asking."""
 
-ABSENCE_TIMEOUT_S = 600.0
-"""Time for which a run on different data waits for an absent peer, whose data the model would forget."""
-
 MAX_SHARD_CHANGES = 4
 """Limit between two pauses. A change restarts reading, so false claims could make this peer repeat its data."""
 
@@ -122,7 +120,6 @@ class Node:
         self._health = HealthMonitor(self.members, events, is_organizer=is_organizer(home, run))
         self._requests = RequestServer(run, self.members, events, self._check_active)
         self._changed = Notifier()  # The member list or the replica's status has changed.
-        self._given_up_peers = 0  # absent peers for which this peer no longer waits
         self._is_behind = False  # Training has to stop until this peer has looked for a model that is ahead.
         self._amendment = Amendment()
         self._last_round = MAX_ROUNDS
@@ -198,6 +195,7 @@ class Node:
                 await self._reach_bootstrap()
             await self._observe_start()
             is_resumed = await self._parts.replacer.resume(self.config.checkpoint)
+            self._parts.absence.restore()
             await self._parts.ending.restore()
             self.members.listeners += [self._parts.ending.observe_members, self._changed.notify]
             await self.members.refresh()
@@ -278,6 +276,7 @@ class Node:
     async def _train(self) -> None:
         """Let the training thread take steps for as long as there are any to take."""
         replica = self._parts.replica
+        absence = self._parts.absence
 
         def is_over() -> bool:
             return self._is_behind or not replica.status.can_train(self._last_round)
@@ -285,15 +284,17 @@ class Node:
         if is_over():
             return
         await self._wait_for_peers()
+        absence.check(is_arriving=True)
         while not is_over():
-            if self._count_absent_peers():
-                await self._wait_for_absent_peers(is_over)
+            if wait := absence.check():
+                await self._wait_for_absent_peers(wait, is_over)
                 continue
             self._enter(Phase.TRAINING)
             replica.queue.send("start", partial(replica.clock.record_start, self.members.now()))
             replica.queue.send("turn", partial(replica.release, self._last_round))
             try:
-                await self._changed.wait_for(lambda: is_over() or self._count_absent_peers())
+                while not (is_over() or absence.check()):  # Steps spend the share without a notification.
+                    await self._changed.wait(TICK_S if self.run.exchange.is_paced else None)
             finally:
                 replica.queue.send("turn", replica.hold)
 
@@ -385,29 +386,22 @@ class Node:
                 while self._count_missing_peers() == missing:
                     await self._changed.wait()
                     await self.members.refresh()
-        self._given_up_peers = self._count_absent_peers()  # Another peer has begun without them.
         self.events.write(Alarm("waiting", False, "training begins"))
 
-    async def _wait_for_absent_peers(self, is_over: Callable[[], bool]) -> None:
-        """Wait until the absent peers have returned, the others have gone on without them, or the time is up."""
+    async def _wait_for_absent_peers(self, wait: Wait, is_over: Callable[[], bool]) -> None:
+        """Serve and average the model without training, for as long as the reason to wait holds."""
+        absence = self._parts.absence
         self._enter(Phase.WAITING)
-        detail = (
-            f"waiting up to {duration(ABSENCE_TIMEOUT_S)} for {counted(self._count_absent_peers(), 'absent peer')}, "
-            "whose data the model would forget; to continue immediately, restart with --peers 1"
-        )
+        detail = absence.describe(wait)
         self.events.write(Alarm("waiting", True, detail))
-        end_s = runtime.monotonic() + ABSENCE_TIMEOUT_S
         with activity(detail):
-            while self._count_absent_peers() and not is_over() and runtime.monotonic() < end_s:
-                await self._changed.wait(end_s - runtime.monotonic())
-                await self.members.refresh()
+            while not is_over() and absence.check() is wait:
+                began_s = runtime.monotonic()
+                await self._changed.wait()
+                if wait is Wait.RECENT_ABSENCE:  # The other wait can last for days, so the usual refreshes suffice.
+                    await self.members.refresh()
+                absence.waited_s += runtime.monotonic() - began_s
         self.events.write(Alarm("waiting", False, "training continues"))
-        if absent := self._count_absent_peers():
-            self._given_up_peers += absent
-            logger.warning(
-                f"training continues without {counted(absent, 'absent peer')}; the model will forget their data unless "
-                "they return well before the end"
-            )
 
     async def _watch(self) -> None:
         """Check the home, the user's limits and the peer's health.
@@ -728,15 +722,6 @@ class Node:
         if has_begun or self._parts.replica.is_auxiliary:
             return 0
         return max(0, (self.config.peers or self.run.peers or 1) - 1 - self.members.count)
-
-    def _count_absent_peers(self) -> int:
-        """Return for how many peers a run on different data should pause. Those that return are waited for again."""
-        is_ending = any(each.summary.is_done for each in self.members.live)
-        if not self.run.exchange.is_paced or is_ending or self._parts.replica.is_auxiliary:
-            return 0
-        absent = max(0, (self.config.peers or self.run.peers or 1) - 1 - self.members.count)
-        self._given_up_peers = min(self._given_up_peers, absent)
-        return absent - self._given_up_peers
 
     def _check_available(self) -> Refusal | None:
         """Return a `Refusal` if this peer is currently excluded by the user's settings or by the access list."""

@@ -77,9 +77,9 @@ class ExchangeConfig:
         non_iid: Whether each peer trains on different data, in which case even a delta from an honest partner may
             increase a peer's loss. Deltas are still clipped, but partners are not scored by their effect on the loss.
         max_steps_per_sweep: If set, a peer idles between its steps, so that it takes at most this many in the time in
-            which it exchanges the whole model once, and not many more than its slowest partner. It also waits for
-            a while if one of `Run.peers` is absent. Set it if the peers have different data and the run is short. See
-            `peer.replica.step_pacing`.
+            which it exchanges the whole model once, and not many more than its slowest partner. It also waits if one
+            of `Run.peers` is absent. Set it if the peers have different data and the run is short. See
+            `peer.replica.step_pacing` and `peer.node.attendance`.
     """
 
     per_round: Annotated[int, Field(ge=0, le=1000)] = 64

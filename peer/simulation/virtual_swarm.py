@@ -30,6 +30,8 @@ from peer.events import EventRecord
 from peer.lm.training.evaluation import mean_loss
 from peer.net.identity import Identity
 from peer.net.memory_network import Connection, MemoryHub, MemoryNetwork
+from peer.net.records.liveness import LIFE_S
+from peer.node.attendance import Wait
 from peer.node.config import SwarmConfig
 from peer.optimizer import Optimizer
 from peer.replica.checkpoints.save_schedule import SaveSchedule
@@ -200,6 +202,13 @@ class VirtualSwarm:
                 thread.add_done_callback(lambda _: self._changed.set())
             else:
                 self.peers[change.peer].stop()
+        if self.run.exchange.is_paced:  # Nobody returns any more, so the shares of absent peers are never spent.
+            while True:
+                await asyncio.sleep(LIFE_S)
+                if all(each.is_out_of_work for each in self.peers):
+                    break
+            for peer in self.peers:
+                peer.stop()
 
 
 class _Machine:
@@ -218,6 +227,14 @@ class _Machine:
         self._run = simulation.run
         self._thread = simulation.create_process(peer_id).executor("training")
         self._online: Swarm | None = None
+
+    @property
+    def is_out_of_work(self) -> bool:
+        """Whether the peer is offline, or waits because it has spent its share of the budget."""
+        if self._online is None:
+            return True
+        components = self._online.node.components
+        return components is not None and components.absence.check() is Wait.SHARE_SPENT
 
     def stop(self) -> None:
         """Make the peer save a checkpoint and leave. The step in progress is discarded."""

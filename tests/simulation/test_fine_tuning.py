@@ -16,7 +16,7 @@ from benchmarks.facts import turns, write_chats
 from peer.averaging.pacing import UPLOAD_SHARE
 from peer.errors import ConfigError
 from peer.lm.models.packing import token_ids
-from peer.node.node import ABSENCE_TIMEOUT_S
+from peer.node.attendance import ABSENCE_TIMEOUT_S
 from peer.replica.state import size_of
 from peer.replica.step_pacing import MAX_LEAD, MAX_SLOWDOWN, min_step_s
 from peer.simulation import results
@@ -176,6 +176,16 @@ def test_peers_wait_for_an_absent_friend_but_not_forever(make_swarm: MakeSwarm, 
     swarm.simulate_round(6)
     waited_s = min(return_s - 10, ABSENCE_TIMEOUT_S)
     assert swarm.world.now_s == pytest.approx(7 * 4.0 + waited_s, abs=15)
+
+
+@pytest.mark.slow
+def test_a_simulation_ends_if_the_rest_of_the_budget_belongs_to_a_peer_that_never_returns(make_swarm: MakeSwarm) -> None:
+    found = timed(make_experiment("peerloom", 4, peers=2), 1000, 4.0)
+    exchange = replace(found.run.exchange, non_iid=True, max_steps_per_sweep=100)
+    run = replace(found.run, exchange=exchange, tokens=100 * found.run.tokens_per_step)
+    swarm = make_swarm(make_world(replace(found, run=run), None, (Change(10.0, 1, False),)))
+    swarm.finish()
+    assert swarm.peers[0].replica.state.step == pytest.approx(50, abs=2)
 
 
 @pytest.mark.slow

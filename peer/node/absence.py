@@ -1,0 +1,97 @@
+"""Applies the rules of `peer.node.attendance` to a running peer, and explains them to its user."""
+
+from __future__ import annotations
+
+import logging
+import math
+
+from peer.membership.member_list import MemberList
+from peer.node.attendance import ABSENCE_TIMEOUT_S, Attendance, Wait, decide_wait
+from peer.replica.replica import Replica
+from peer.system.units import counted, duration
+
+WAITED_KEY = "peer.waited_s"
+"""Key of `AbsenceMonitor.waited_s` in `State.extra`."""
+
+logger = logging.getLogger(__name__)
+
+
+class AbsenceMonitor:
+    """Tells whether a peer has to wait for absent ones.
+
+    Args:
+        members: The run's member list.
+        replica: The peer's replica.
+        peers: See `SwarmConfig.peers`.
+
+    Attributes:
+        waited_s: See `decide_wait`. The caller adds the time for which it waits, and checkpoints save the sum.
+    """
+
+    def __init__(self, members: MemberList, replica: Replica, peers: int | None) -> None:
+        self.waited_s = 0.0
+        self._members = members
+        self._replica = replica
+        self._run = run = replica.run
+        self._expected = peers or run.peers or 1
+        # The first shift begins with --peers 1, so that option releases the shares only if no organizer can.
+        self._shares = run.peers if run.organizer and run.peers else self._expected
+        self._has_gone_on = False
+        if run.exchange.is_paced:
+            replica.state_hooks.append(lambda: {WAITED_KEY: self.waited_s})
+
+    def restore(self) -> None:
+        """Continue the wait that the loaded checkpoint has recorded."""
+        self.waited_s = self._replica.state.extra.get(WAITED_KEY, 0.0)
+
+    def check(self, is_arriving: bool = False) -> Wait | None:
+        """Return why this peer has to wait now, or None if it may train."""
+        if not self._run.exchange.is_paced or self._replica.is_auxiliary:
+            return None
+        if self._members.amendment.decay or any(each.summary.is_done for each in self._members.live):
+            return None
+        attendance = self._observe()
+        wait = decide_wait(attendance, self.waited_s, is_arriving)
+        absent = attendance.expected - attendance.present
+        if absent <= 0:
+            self.waited_s = 0.0
+            self._has_gone_on = False
+        elif wait is None and not self._has_gone_on:
+            self.waited_s = ABSENCE_TIMEOUT_S
+            self._has_gone_on = True
+            logger.warning(
+                f"training continues without {counted(absent, 'absent peer')}; the model will forget some of their "
+                "data unless they return before the end"
+            )
+        return wait
+
+    def describe(self, wait: Wait) -> str:
+        """Return what this peer waits for, and how to end the wait."""
+        if wait is Wait.RECENT_ABSENCE:
+            absent = counted(self._expected - 1 - self._members.count, "absent peer")
+            return (
+                f"waiting up to {duration(ABSENCE_TIMEOUT_S - self.waited_s)} for {absent}, whose data the model would "
+                "forget; to continue immediately, restart with --peers 1"
+            )
+        advice = "restart with --peers 1"
+        if self._run.organizer:
+            advice = "the organizer can run: peer run amend --finish-in 2"
+        return (
+            "this peer has trained its share of the run and leaves the rest to the others; keep it online, so that "
+            f"absent peers can get the model. To finish without them, {advice}"
+        )
+
+    def _observe(self) -> Attendance:
+        members = self._members
+        counter = self._replica.state.counter
+        others = [each.claims for each in members.trainers]
+        return Attendance(
+            present=1 + members.count,
+            expected=self._expected,
+            shares=self._shares,
+            budget=members.amendment.budget(self._run.tokens) or math.inf,
+            total_work=counter.total,
+            own_work=counter.work_of(members.peer_id),
+            others_work=max((each.work for each in others), default=0),
+            is_other_training=any(each.tokens_per_s != 0 for each in others),
+        )
