@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from peer.net.records.liveness import LIFE_S
+from peer.net.records.token_count import MIN_ROUNDS
 
 ABSENCE_TIMEOUT_S = 600.0
 """Time for which the peers wait for an absent one before they train on."""
@@ -59,7 +60,8 @@ def decide_wait(attendance: Attendance, waited_s: float, is_arriving: bool) -> W
         waited_s: Time for which the peer has waited since everybody was last present, including before a restart.
         is_arriving: Whether the peer has only just come online.
     """
-    if attendance.total_work >= attendance.budget:  # The last round has to be completed.
+    # The last round is not reserved, because a peer may have left before its last steps had reached the others.
+    if attendance.total_work >= (1 - 1 / MIN_ROUNDS) * attendance.budget:
         return None
     share = attendance.budget / attendance.shares
     if attendance.present < attendance.shares and attendance.own_work >= share:
