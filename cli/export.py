@@ -6,7 +6,6 @@ import gc
 import logging
 import os
 import tempfile
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -14,7 +13,6 @@ import click
 
 from peer.errors import PeerError
 from peer.lm.daemon.config import Config, RunInputs
-from peer.membership import member_list
 from peer.net.join_link import PREFIX
 from peer.system.cpu import release_freed_memory
 from peer.system.home import HOME, Home
@@ -117,9 +115,6 @@ def command(out: Path, count: int | None, merge: bool, base: Path | None, float3
     if (run.lora and merge) or (is_base_served and from_swarm):
         download_base(run, config, home)
     found = _verified_weights(run, config, home, out, count, flags)
-    # Only a peer of the run knows the work of members who have left.
-    if home and home.amendment(run.run_id).exists() and (known := member_list.read(home.swarm)) and known.credits:
-        found = replace(found, credits=known.credits)
     if found.measurement:
         gc.collect()  # Free the model that measured the loss before another one is built.
     release_freed_memory()

@@ -18,7 +18,7 @@ from statistics import median_low
 from pydantic import TypeAdapter
 
 from peer.errors import ConfigError, Refusal
-from peer.membership.credits import Credit, update_credits
+from peer.membership.credits import Credit, count_credits
 from peer.membership.quorum import MAX_VOTERS, Presence, Quorum
 from peer.membership.sampling import CLOCK_SLACK_S, MAX_PER_PARTNER, PeerSample
 from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_any, open_request
@@ -118,7 +118,8 @@ class MemberList:
 
     Attributes:
         ticket: The proof that this peer has the join link. The first message of each stream must carry it.
-        credits: See `PeerList`.
+        work_of: Function that returns the work of a peer id. A peer sets it to the count of its model. By default, it
+            returns what the last record of an invited member has reported.
         quorum: The members that are entitled to vote, as of the last refresh.
         listeners: Functions that are called whenever records have been read from the DHT.
     """
@@ -139,8 +140,8 @@ class MemberList:
         self.peer_id = network.peer_id
         self.ticket = run.ticket(network.peer_id)
         self._own = Member(run.run_id, network.peer_id, (), 0, 0, 0.0, ticket=self.ticket)
-        saved = read(file) if file else None
-        self.credits = saved.credits if saved else ()
+        self._reported_work: dict[str, int] = {}
+        self.work_of: Callable[[str], int] = lambda peer_id: self._reported_work.get(peer_id, 0)
         self._has_ticket = lru_cache(MAX_TICKETS)(lambda peer_id, ticket: run.check_ticket(peer_id, ticket) is None)
         random = runtime.rng()
         self._sample = PeerSample("" if is_client else network.peer_id, random)
@@ -154,6 +155,11 @@ class MemberList:
     def amendment(self) -> Amendment:
         """The newest known amendment of the run."""
         return self.amendments.current
+
+    @property
+    def credits(self) -> tuple[Credit, ...]:
+        """See `PeerList`."""
+        return count_credits(self.amendment.access, self.work_of)
 
     @property
     def live(self) -> list[Member]:
@@ -254,7 +260,9 @@ class MemberList:
         else:
             everyone = self._size.size <= 2 * MAX_VOTERS
             records = await self.network.members(self.run_id, everyone, () if everyone else self._voter_ids)
-        self._update_credits([self._own, *self._add(records)])
+        for each in self._add(records):
+            if each.addresses and each.peer_id in self.amendment.access.invited:
+                self._reported_work[each.peer_id] = each.claims.work
         known = [each for each in self._sample.records(self.now()) if each.version.is_compatible]
         admitted = [each for each in known if self._may_vote(each.peer_id)]
         quorum = self.quorum.without(lambda peer_id, _: not self._may_vote(peer_id))
@@ -392,12 +400,6 @@ class MemberList:
     @property
     def _size(self) -> SwarmSize:
         return self.network.swarm_size(self.run_id)
-
-    def _update_credits(self, records: Sequence[Member]) -> None:
-        summaries = [each.summary for each in (self._own, *self.live)]
-        if counts := [each.tokens for each in summaries if each.weights == "trained" and each.tokens]:
-            names = {key: name for key, name in self.amendment.access.members.items() if not self.is_auxiliary(key)}
-            self.credits = update_credits(self.credits, names, records, median_low(counts))
 
     def _may_vote(self, peer_id: str) -> bool:
         return self.check_access(peer_id) is None and not self.is_auxiliary(peer_id)

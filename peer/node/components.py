@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from peer.averaging.averager import Averager
-from peer.membership.credits import claim_work, split_work
 from peer.membership.member_list import MemberList
 from peer.net.records.member import Claims
 from peer.node.absence import AbsenceMonitor
@@ -24,9 +23,6 @@ from peer.statesync.sync import StateSync
 from peer.system.event_log import EventLog
 from peer.system.home import Home
 
-WORK_KEY = "peer.work"
-"""Key in `State.extra` of the work that this home has done under each of its identities."""
-
 
 class Components:
     """A replica, and the services that validate, save, average, serve and replace it. No task is started."""
@@ -37,7 +33,7 @@ class Components:
         self.validator = validator
         self.replica = replica = validator.replica
         self._members = members
-        replica.state_hooks.append(lambda: {WORK_KEY: self._split_work()})
+        members.work_of = lambda peer_id: replica.state.counter.work_of(peer_id)
         run = replica.run
         max_bytes = config.max_disk or run.disk_budget(size_of(replica.state.weights))
         self.checkpoints = Checkpointer(home.path, run.run_id, events, max_bytes, lost=lambda: home.lost)
@@ -60,14 +56,10 @@ class Components:
     @property
     def claims(self) -> Claims:
         """The statistics that this peer publishes in its record."""
-        work = claim_work(self._split_work(), self._members.peer_id, self._members.amendment.access.members)
+        work = self.replica.state.counter.work_of(self._members.peer_id)
         claims = replace(self.averager.claims, work=work)
         is_waiting = self.replica.run.exchange.is_paced and not self.replica.may_step
         return replace(claims, tokens_per_s=0.0) if is_waiting else claims
-
-    def _split_work(self) -> dict[str, int]:
-        state = self.replica.state
-        return split_work(state.extra.get(WORK_KEY, {}), self._members.peer_id, state.work)
 
 
 def _block_advice(home: Home, run: Run) -> str:

@@ -1,51 +1,20 @@
-"""`peer.membership.credits`: a member cannot claim the work of the others."""
+"""`peer.membership.credits`: members are credited by name."""
 
 from __future__ import annotations
 
-from hypothesis import given
-from hypothesis import strategies as st
-
-from peer.membership.credits import TOLERANCE, Credit, claim_work, split_work, update_credits
-from peer.net.records.member import Claims, Member
+from peer.membership.credits import Credit, count_credits
+from peer.net.records.work_counter import WorkCounter
+from peer.run.access import AccessList
 
 
-def credit(claims: list[int], tokens: int, known: tuple[Credit, ...] = ()) -> tuple[Credit, ...]:
-    names = {str(index): f"member {index}" for index in range(max(len(claims), len(known)))}
-    records = [
-        Member("run", str(index), ("host:1",), 0, 0, 0.0, Claims(work=work)) for index, work in enumerate(claims)
-    ]
-    return update_credits(known, names, records, tokens)
+def test_a_member_who_is_invited_again_keeps_the_credit() -> None:
+    access = AccessList(frozenset({"old"}), {"old": "Ada", "ben": "Ben", "new": "Ada"})
+    counter = WorkCounter().add("old", 100).add("ben", 110).add("new", 20)
+    assert count_credits(access, counter.work_of) == (Credit("new", "Ada", 120), Credit("ben", "Ben", 110))
 
 
-def by_member(credits: tuple[Credit, ...]) -> list[int]:
-    return [each.work for each in sorted(credits, key=lambda each: int(each.peer_id))]
-
-
-WORK = st.lists(st.integers(0, 10**9), min_size=1, max_size=30)
-
-
-@given(WORK)
-def test_honest_members_are_credited_in_full_however_unequal_they_are(work: list[int]) -> None:
-    assert by_member(credit(work, sum(work))) == work
-
-
-@given(WORK)
-def test_a_false_claim_gains_only_the_tolerance(work: list[int]) -> None:
-    liar, *others = by_member(credit([10**18, *work[1:]], sum(work)))
-    assert liar + sum(others) <= TOLERANCE * sum(work)
-    assert all(found >= min(true, liar - 1) for found, true in zip(others, work[1:], strict=True))
-
-
-def test_one_liar_among_twenty_equal_members_gets_a_quarter() -> None:
-    assert by_member(credit([10**18, *[100] * 19], 2000)) == [600, *[100] * 19]
-
-
-def test_a_rollback_does_not_erase_the_credit_of_members_who_have_left() -> None:
-    rolled_back = credit([], 10, credit([500, 300], 800))
-    assert by_member(credit([], 800, rolled_back)) == [500, 300]
-
-
-def test_a_new_identity_inherits_only_the_work_that_no_member_is_credited_with() -> None:
-    split = split_work(split_work(split_work({}, "revoked", 100), "first", 120), "second", 123)
-    assert claim_work(split, "second", {"first", "second"}) == 103
-    assert claim_work(split_work(split, "first", 130), "first", {"first", "second"}) == 127
+def test_only_members_that_may_train_are_listed() -> None:
+    invited = {"ada": "Ada", "eve": "Eve", "server": "auxiliary"}
+    access = AccessList(frozenset({"eve"}), invited, auxiliaries={"server": "address"})
+    counter = WorkCounter().add("eve", 5).add("uninvited", 7)
+    assert count_credits(access, counter.work_of) == (Credit("ada", "Ada", 0),)

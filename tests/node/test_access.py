@@ -11,8 +11,9 @@ import pytest
 
 import peer
 from peer.errors import ConfigError
+from peer.lm.export.loading import checkpoint_weights
 from peer.lm.export.model_card import Layout, model_card
-from peer.lm.export.model_source import ModelSource
+from peer.lm.export.swarm_weights import WeightsFetcher, export_layout
 from peer.lm.manifest import Manifest
 from peer.membership import member_list
 from peer.monitoring.dashboard.pages import HomePage
@@ -263,9 +264,34 @@ async def test_members_keep_their_credit_after_they_and_the_observer_have_left(t
     rounds = [each["tokens"] for each in swarm.events(ada, "round")]
     assert sum(rounds[:-2]) <= work["Ada"] <= sum(rounds) + rounds[-1] and work["No_Show"] == 0
     assert [row[0] for row in HomePage(swarm.home).figures()["credits"]["rows"]] == ["organizer", "Ada", "No_Show"]
-    card = model_card(ModelSource({}, 1, "a checkpoint", credits=known.credits), tiny_run(), Layout())
+    card = model_card(checkpoint_weights(swarm.home, swarm.run), tiny_run(), Layout())
     assert "\n| Ada | " in card and "\n| No\\_Show | - | - |\n" in card
     await swarm.stop()
+
+
+@pytest.mark.slow
+async def test_work_that_is_not_in_the_model_is_not_credited(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    link = swarm.invite("Ada")
+    swarm.join(swarm.organizer, home=swarm.home)
+    ada = swarm.join_with(link)
+    await swarm.train(8, ada)
+    await swarm.stop()
+    kept = sum(each["tokens"] for each in swarm.events(ada, "round"))
+    await swarm.train(20, swarm.join_with(link))  # a fork, which loses to the longer one of the organizer
+    await swarm.stop()
+    swarm.join(swarm.organizer, home=swarm.home)
+    await swarm.train(80, swarm.organizer)
+    lost = len(swarm.events(ada, "round"))
+    await swarm.train(6, swarm.join_with(link))
+    client = member_list.MemberList(await start_client(swarm.hub, "client"), swarm.run, is_client=True)
+    await client.refresh_amendment()
+    exported = await WeightsFetcher(swarm.run, export_layout(swarm.run), client, None, tmp_path).fetch(1)
+    await swarm.stop()
+    most = kept + sum(each["tokens"] for each in swarm.events(ada, "round")[lost - 2 :])
+    saved = checkpoint_weights(swarm.home, swarm.run)
+    for credits in (swarm.members(ada).credits, client.credits, exported.credits, saved.credits):
+        assert kept <= {each.name: each.work for each in credits}["Ada"] <= most
 
 
 @pytest.mark.slow
@@ -282,8 +308,8 @@ async def test_a_home_that_gets_a_second_invitation_is_credited_once(tmp_path: P
         await swarm.peers[peer_id].stop()
         done[name] = sum(each["tokens"] for each in swarm.events(peer_id, "round"))
     await swarm.stop()
-    claimed = {each.name: each.claimed for each in swarm.members(swarm.organizer).credits}
-    assert all(done[name] / 2 <= claimed[name] <= done[name] * 7 / 6 for name in links)
+    credited = {each.name: each.work for each in swarm.members(swarm.organizer).credits}
+    assert all(done[name] / 2 <= credited[name] <= done[name] * 7 / 6 for name in links)
 
 
 async def test_an_organizer_resumes_its_run_from_the_swarm_with_only_its_keys(tmp_path: Path) -> None:

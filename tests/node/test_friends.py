@@ -105,7 +105,9 @@ async def test_friends_who_are_never_all_online_learn_everybodys_data(tmp_path: 
         await friends[-2].stop()
         await asyncio.sleep(SHARE)
     await swarm.end()
-    print(friends[-1].learned, friends[-1].verdict, [[(e["what"]) for e in f.events("alarm") if e["on"]] for f in friends])
+    print(
+        friends[-1].learned, friends[-1].verdict, [[(e["what"]) for e in f.events("alarm") if e["on"]] for f in friends]
+    )
     assert [each.steps for each in friends] == pytest.approx([SHARE] * 3, abs=5)
     # One machine that reads the files in turn learns the first for one shift, and forgets it for two.
     assert min(friends[-1].learned) > 0.9 * (1 - (1 - LR) ** SHARE) * (1 - LR * FORGETTING) ** (2 * SHARE)
@@ -151,7 +153,9 @@ async def test_the_advice_ends_a_run_whose_friends_never_return(tmp_path: Path, 
     assert ("--finish-in 2" if is_organized else "--peers 1") in ann.alarms("waiting")[-1]["detail"]
     if is_organized:
         store = AmendmentStore(swarm.run, ann.home.amendment(swarm.run.run_id))
-        draft = organizer.with_finish(replace(store.current, version=store.current.version + 1), swarm.run, ann.round, 2)
+        draft = organizer.with_finish(
+            replace(store.current, version=store.current.version + 1), swarm.run, ann.round, 2
+        )
         organizer.sign_and_save(store, draft, organizer.organizer_key(ann.home, swarm.run))
     else:
         await ann.stop()

@@ -179,7 +179,9 @@ def test_peers_wait_for_an_absent_friend_but_not_forever(make_swarm: MakeSwarm, 
 
 
 @pytest.mark.slow
-def test_a_simulation_ends_if_the_rest_of_the_budget_belongs_to_a_peer_that_never_returns(make_swarm: MakeSwarm) -> None:
+def test_a_simulation_ends_if_the_rest_of_the_budget_belongs_to_a_peer_that_never_returns(
+    make_swarm: MakeSwarm,
+) -> None:
     found = timed(make_experiment("peerloom", 4, peers=2), 1000, 4.0)
     exchange = replace(found.run.exchange, non_iid=True, max_steps_per_sweep=100)
     run = replace(found.run, exchange=exchange, tokens=100 * found.run.tokens_per_step)

@@ -16,8 +16,10 @@ from peer.lm.export.model_source import ModelSource
 from peer.lm.manifest import Manifest
 from peer.lm.models import adapter_files, causal_lm, configs, hub
 from peer.lm.models.tokenizer import Tokenizer
+from peer.membership.credits import count_credits
 from peer.monitoring.status import fold
 from peer.replica.checkpoints import checkpoint, checkpoint_list
+from peer.run.amendment_store import AmendmentStore
 from peer.system import event_log
 from peer.system.home import RUN_FILE, Home
 
@@ -130,7 +132,11 @@ def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> Mo
         logger.warning(f"round {best.round} has a lower validation loss ({losses}); select it with --checkpoint best")
     is_agreed = name in (None, "latest") and not found.warnings and _has_agreed(home, found.state.round)
     origin = "the model on which the peers ended" if is_agreed else "a checkpoint of one peer"
-    return ModelSource(found.state.model_tensors, found.state.round, origin, recorded=last, is_agreed=is_agreed)
+    access = AmendmentStore(run, home.amendment(run.run_id)).current.access
+    credits = count_credits(access, found.state.counter.work_of)
+    return ModelSource(
+        found.state.model_tensors, found.state.round, origin, recorded=last, credits=credits, is_agreed=is_agreed
+    )
 
 
 def _has_agreed(home: Home, round: int) -> bool:

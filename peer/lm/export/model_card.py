@@ -155,6 +155,6 @@ def _peer_table(peers: Sequence[PeerReport]) -> str:
 def _credit_table(credits: Sequence[Credit], unit: str) -> str:
     if not credits:
         return ""
-    lines = ["", "## Members", "", f"| Name | {unit.capitalize()} (self-reported) | Share |", "|---|---:|---:|"]
+    lines = ["", "## Members", "", f"| Name | {unit.capitalize()} in this model | Share |", "|---|---:|---:|"]
     lines += ["| " + " | ".join(row).replace("_", "\\_") + " |" for row in credit_rows(credits)]
     return "\n".join(lines) + "\n"

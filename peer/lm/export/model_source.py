@@ -77,7 +77,7 @@ class ModelSource:
         peers: The peers whose models were downloaded. This tuple is empty for a checkpoint.
         asked: Number of peers that were asked for their model, including those that did not send it.
         vote: Whether the peers that agree are a majority, or None for a checkpoint.
-        credits: The invited members of the run and their work.
+        credits: The invited members of the run and their work in these weights.
         is_agreed: Whether this is a checkpoint whose peer has measured most others to hold the same model.
     """
 

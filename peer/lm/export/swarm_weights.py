@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median_low
 
@@ -16,12 +16,15 @@ from peer.lm.export.agreement import average, find_agreement, median_shares, rel
 from peer.lm.export.model_source import MIN_PEERS, Measurement, ModelSource, PeerReport
 from peer.lm.export.verification import Verifier
 from peer.lm.manifest import Manifest
+from peer.membership.credits import count_credits
 from peer.membership.member_list import MemberList
 from peer.membership.quorum import Vote, count_votes
 from peer.net.base import Network
 from peer.net.client import ClientOptions, client_session
 from peer.net.records.member import Member
+from peer.net.records.work_counter import WorkCounter
 from peer.replica.state import Tensors, state_of
+from peer.run.access import AccessList
 from peer.run.amendment_store import AmendmentStore
 from peer.run.definition import Run
 from peer.statesync.blocks import BlockLayout
@@ -64,6 +67,7 @@ class _Candidate:
     round: int
     tokens: int
     weights: Tensors
+    counter: WorkCounter
 
 
 @dataclass
@@ -99,8 +103,8 @@ class _Comparison:
         """Indices of the candidates that agree."""
         return find_agreement(self.distances)
 
-    def combine(self, asked: int, vote: Vote) -> ModelSource:
-        """Return the geometric median of the models that agree.
+    def combine(self, asked: int, vote: Vote, access: AccessList) -> ModelSource:
+        """Return the geometric median of the models that agree, and credit each member with the median of its counts.
 
         Raises:
             ConfigError: If the result is clearly worse than the baseline, although none of the models is.
@@ -122,7 +126,10 @@ class _Comparison:
             for index, (each, measured) in enumerate(zip(self.candidates, self.measurements, strict=True))
         ]
         round = median_low(each.round for each in reports if vote.is_majority or each.agrees)
-        return ModelSource(weights, round, origin, measurement, peers=(*reports, *self.broken), asked=asked, vote=vote)
+        counters = [self.candidates[index].counter for index in agreeing]
+        credits = count_credits(access, lambda peer_id: median_low(each.work_of(peer_id) for each in counters))
+        peers = (*reports, *self.broken)
+        return ModelSource(weights, round, origin, measurement, peers=peers, asked=asked, vote=vote, credits=credits)
 
 
 class WeightsFetcher:
@@ -176,7 +183,12 @@ class WeightsFetcher:
                 download.cancel()
             await asyncio.gather(*self._downloads, return_exceptions=True)
         if self._comparison.candidates:
-            return await asyncio.to_thread(self._comparison.combine, len(self._asked), self._vote(is_sample=not count))
+            return await asyncio.to_thread(
+                self._comparison.combine,
+                len(self._asked),
+                self._vote(is_sample=not count),
+                self._members.amendment.access,
+            )
         if broken := self._comparison.broken:
             raise ConfigError(
                 f"the weights from {counted(len(broken), 'peer')} are clearly worse than an untrained model; try again "
@@ -266,7 +278,9 @@ class WeightsFetcher:
             raise ConfigError(f"cannot store the downloaded weights: {advice}") from error
         if state.generation != self._generation:
             raise ProtocolError("rollback", "the peer's weights do not match the latest rollback")
-        return _Candidate(member.peer_id, state.round, download.headers[member.peer_id].tokens, state.model_tensors)
+        return _Candidate(
+            member.peer_id, state.round, download.headers[member.peer_id].tokens, state.model_tensors, state.counter
+        )
 
     async def _fill(self, file: StateFile, member: Member) -> Download:
         clock = asyncio.get_running_loop().time
@@ -321,7 +335,6 @@ def swarm_weights(
         await members.refresh_amendment()
         if options.identity and options.identity.peer_id not in members.amendment.access.invited:
             raise Unreachable("no peer has sent an access list that contains your invitation; try again later")
-        found = await WeightsFetcher(run, export_layout(run), members, verifier, folder).fetch(count)
-        return replace(found, credits=members.credits)
+        return await WeightsFetcher(run, export_layout(run), members, verifier, folder).fetch(count)
 
     return client_session(options, fetch)

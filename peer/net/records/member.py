@@ -17,7 +17,7 @@ class Claims:
         up_bits_per_s: Highest recent upload rate, capped at the user's limit. For a relay, its maximum rate.
         partners: Ids of the peer's current partners.
         state: See `Member.summary`.
-        work: The peer's own work since it first joined the run, in `Run.unit`.
+        work: The peer's own work in its model, in `Run.unit`.
         step_work: Mean work per inner step in the last round, in `Run.unit`.
         sweep_s: Measured time in which the peer exchanges the whole model once, in seconds.
         is_overloaded: In the record of a relay, whether it slows down the peers that depend on it.
