@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import logging
 import math
+from functools import partial
 
 from peer.membership.member_list import MemberList
+from peer.net.records.summary import check_lag, check_partner
 from peer.node.attendance import ABSENCE_TIMEOUT_S, Attendance, Wait, decide_wait
 from peer.replica.replica import Replica
 from peer.system.units import counted, duration
@@ -64,6 +66,19 @@ class AbsenceMonitor:
                 "data unless they return before the end"
             )
         return wait
+
+    def follow_round(self) -> None:
+        """Keep the round of a waiting peer close to that of those who train, so that exchanges bring it their work."""
+        replica = self._replica
+        own = replica.summary
+        rounds = [
+            other.round
+            for other in (each.summary for each in self._members.trainers)
+            if self._members.is_possible(other)
+            and not (check_partner(own, other) or check_lag(own, other, replica.limits.max_lag))
+        ]
+        if max(rounds, default=0) > own.round:
+            replica.queue.send("round", partial(replica.follow_round, max(rounds)))
 
     def describe(self, wait: Wait) -> str:
         """Return what this peer waits for, and how to end the wait."""

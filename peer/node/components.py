@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from peer.averaging.averager import Averager
 from peer.membership.member_list import MemberList
-from peer.net.records.member import Claims
 from peer.node.absence import AbsenceMonitor
 from peer.node.config import SwarmConfig
 from peer.node.ending import Ending
@@ -32,7 +29,6 @@ class Components:
     ) -> None:
         self.validator = validator
         self.replica = replica = validator.replica
-        self._members = members
         members.work_of = lambda peer_id: replica.state.counter.work_of(peer_id)
         run = replica.run
         max_bytes = config.max_disk or run.disk_budget(size_of(replica.state.weights))
@@ -52,14 +48,6 @@ class Components:
             self.state_server,
             self.sync,
         )
-
-    @property
-    def claims(self) -> Claims:
-        """The statistics that this peer publishes in its record."""
-        work = self.replica.state.counter.work_of(self._members.peer_id)
-        claims = replace(self.averager.claims, work=work)
-        is_waiting = self.replica.run.exchange.is_paced and not self.replica.may_step
-        return replace(claims, tokens_per_s=0.0) if is_waiting else claims
 
 
 def _block_advice(home: Home, run: Run) -> str:

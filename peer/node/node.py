@@ -244,7 +244,7 @@ class Node:
     async def _take_part(self) -> bool:
         """Be a member of the swarm until the peer has finished or has to pause, and return whether it has finished."""
         parts = self._parts
-        membership = self.members.run(self._find_position, lambda: parts.claims)
+        membership = self.members.run(self._find_position, lambda: parts.averager.claims)
         services = parts.averager.run(), parts.state_server.run(), parts.offline_alarm.run()
         try:
             async with background(membership, *services, self._follow_swarm()):
@@ -400,6 +400,7 @@ class Node:
                 await self._changed.wait()
                 if wait is Wait.RECENT_ABSENCE:  # The other wait can last for days, so the usual refreshes suffice.
                     await self.members.refresh()
+                absence.follow_round()
                 absence.waited_s += runtime.monotonic() - began_s
         self.events.write(Alarm("waiting", False, "training continues"))
 

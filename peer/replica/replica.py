@@ -197,7 +197,7 @@ class Replica:
             step_s=clock.step_s,
             round_s=clock.round_s,
             busy_s=min(self._busy_s, clock.step_s),
-            is_stalled=clock.is_stalled,
+            is_stalled=clock.is_stalled and not self._is_waiting,
             has_run_ended=clock.has_run_ended,
             has_loop_ended=clock.has_loop_ended,
             is_final=self._is_final,
@@ -213,6 +213,11 @@ class Replica:
     def may_step(self) -> bool:
         """Whether the replica has been released, and has steps left to take."""
         return self.status.can_train(self._last_allowed_round)
+
+    @property
+    def _is_waiting(self) -> bool:
+        """Whether the replica is held for absent peers. It takes no steps then, but still applies deltas."""
+        return self.run.exchange.is_paced and not self._last_allowed_round
 
     def release(self, last_round: int) -> None:
         """Begin a round, and allow steps until `last_round` is complete."""
@@ -249,7 +254,7 @@ class Replica:
         self._notify()
 
     def follow_round(self, round: int) -> None:
-        """Advance the round of a replica whose loop has ended. Its anchor follows, as it takes no outer steps."""
+        """Advance the round of a replica that does not train. Its anchor follows, as it takes no outer steps."""
         outer_step(self.state, gain=1.0, rate=1.0, scratch=self._scratch)
         self.clock.set_round(max(self.state.round, min(round, self.clock.rounds)))
         self._settle_work()
@@ -552,12 +557,12 @@ class Replica:
         stats = self._last_round
         speed = stats.tokens / stats.seconds if stats and stats.seconds else None
         loss = stats.loss if stats and 0 <= stats.loss < math.inf else None
-        is_idle = self.clock.is_stalled or self.clock.is_done
+        is_idle = self.clock.is_stalled or self.clock.is_done or self._is_waiting
         return Claims(
             loss,
             0.0 if is_idle else speed,
             state=self.summary,
-            work=self.state.work,
+            work=self.state.counter.work_of(self._peer_id),
             step_work=stats.tokens / stats.steps if stats and stats.steps else None,
             sweep_s=self.sweep_s if self.sweep_s < math.inf else None,
         )

@@ -78,6 +78,7 @@ async def leave_ann_alone(swarm: MemorySwarm) -> Friend:
     return ann
 
 
+@pytest.mark.slow
 async def test_a_friend_who_is_left_alone_leaves_the_others_their_share(tmp_path: Path) -> None:
     together = make_swarm(tmp_path / "together")
     reference, *_ = (Friend(together, name) for name in NAMES)
@@ -89,7 +90,6 @@ async def test_a_friend_who_is_left_alone_leaves_the_others_their_share(tmp_path
     Friend(swarm, "ben")
     Friend(swarm, "cat")
     assert await swarm.end() == dict.fromkeys(NAMES, True)
-    print(ann.learned, reference.learned)
     assert min(ann.learned) > 0.8 * min(reference.learned)
 
 
@@ -105,14 +105,29 @@ async def test_friends_who_are_never_all_online_learn_everybodys_data(tmp_path: 
         await friends[-2].stop()
         await asyncio.sleep(SHARE)
     await swarm.end()
-    print(
-        friends[-1].learned, friends[-1].verdict, [[(e["what"]) for e in f.events("alarm") if e["on"]] for f in friends]
-    )
-    assert [each.steps for each in friends] == pytest.approx([SHARE] * 3, abs=5)
+    assert friends[-1].verdict == "one-model"
+    assert {event["what"] for each in friends for event in each.events("alarm")} == {"waiting"}
+    # A friend who stays takes half of the 15 steps of the last round, which is not reserved.
+    assert [each.steps for each in friends] == pytest.approx([SHARE] * 3, abs=10 if stays else 3)
     # One machine that reads the files in turn learns the first for one shift, and forgets it for two.
     assert min(friends[-1].learned) > 0.9 * (1 - (1 - LR) ** SHARE) * (1 - LR * FORGETTING) ** (2 * SHARE)
 
 
+@pytest.mark.slow
+async def test_a_friend_who_stays_online_passes_on_the_whole_shift_of_another(tmp_path: Path) -> None:
+    swarm = make_swarm(tmp_path)
+    ann = Friend(swarm, "ann", peers=1)
+    await asyncio.sleep(2 * SHARE)
+    ben = Friend(swarm, "ben")
+    await asyncio.sleep(1.5 * SHARE)
+    await ben.stop()
+    assert ann.learned == pytest.approx(ben.learned, abs=0.01) and not ann.events("state-sync")
+    Friend(swarm, "cat")
+    results = await swarm.end()
+    assert results["ann"] and results["cat"] and min(ann.learned) > 0.6
+
+
+@pytest.mark.slow
 async def test_the_wait_is_repeated_neither_after_a_restart_nor_by_a_friend_who_returns(tmp_path: Path) -> None:
     swarm = make_swarm(tmp_path)
     ann = await leave_ann_alone(swarm)
