@@ -123,5 +123,5 @@ def test_a_preset_for_a_config_file_has_a_tokenizer_and_a_length_that_fit(kind: 
     causal_lm.check_tokenizer_fits(
         run.config, tokenizer.load_tokenizer(run.tokenizer).vocabulary_size, run.data.sequence_length
     )
-    nano = Manifest.preset("gpt-nano")
+    nano = Manifest.preset("gpt-nano").with_max_speed(run.exchange.max_speed)  # The bound follows the size.
     assert replace(run, name=nano.name, model=nano.model, config=nano.config, data=nano.data) == nano
