@@ -428,7 +428,8 @@ class Averager:
 
     def _begin(self, exchange: Exchange, answer: Answer, own_weight: float, claimed_weight: float) -> ExchangeProtocol:
         """Start the protocol of an accepted exchange, and return it."""
-        exchange.pull = partner_pull(own_weight, self._cap_weight(exchange, claimed_weight))
+        exchange.partner_weight = self._cap_weight(exchange, claimed_weight)
+        exchange.pull = partner_pull(own_weight, exchange.partner_weight)
         exchange.slices = slices = list(answer.slices)
         exchange.revision = self._replica.status.revision
         layout = self._model.layout(slices, answer.one_bit)

@@ -8,6 +8,9 @@ toward the majority, while its effect on the others remains limited.
 Exchanges cover different parts of the model, so distances are measured as the root mean square (RMS) of each tensor. A
 small tensor is exchanged only once per sweep, and its own history would be several sweeps old. Its radius therefore
 also grows with the RMS of whole deltas, which every exchange measures.
+
+A partner that is much faster than the others is honestly farther away. The slow majority would discard its work, so it
+has a radius of its own (`FastPartners`).
 """
 
 from __future__ import annotations
@@ -16,7 +19,9 @@ import math
 from collections import defaultdict
 from collections.abc import Mapping
 
-from peer.averaging.partner_median import PartnerMedian
+from cachetools import LRUCache
+
+from peer.averaging.partner_median import MAX_PARTNERS, PartnerMedian
 
 MAX_RATIO = 2.0
 """Ratio of the radius to the median distance."""
@@ -27,6 +32,9 @@ FALLOFF = 3
 FIRST_RADIUS = 1 / 4
 MIN_RADIUS = 1 / 32
 """The radius for a tensor's first delta and the smallest radius, as fractions of the RMS of the model."""
+
+FAST_WEIGHT_RATIO = 1.4
+"""A partner is fast if its work weight exceeds this multiple of the median, which means about twice the speed."""
 
 
 class DeltaClipper:
@@ -67,3 +75,18 @@ class DeltaClipper:
             return FIRST_RADIUS * model_rms
         scaled = (self._relative[name].value or 0.0) * self._distance
         return max(MAX_RATIO * max(absolute, scaled), MIN_RADIUS * model_rms)
+
+
+class FastPartners:
+    """Keeps a separate `DeltaClipper` for each fast partner, whose radius can double with each of its deltas."""
+
+    def __init__(self) -> None:
+        self._weights = PartnerMedian()
+        self._clippers = LRUCache[str, DeltaClipper](MAX_PARTNERS)
+
+    def find_clipper(self, partner: str, weight: float) -> DeltaClipper | None:
+        """Record the work weight of a partner, and return its clipper if it is fast."""
+        self._weights.add(partner, weight)
+        if weight <= FAST_WEIGHT_RATIO * (self._weights.value or weight):
+            return None
+        return self._clippers.setdefault(partner, DeltaClipper())

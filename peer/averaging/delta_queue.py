@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from statistics import fmean
 from typing import NamedTuple
 
-from peer.averaging.clipping import DeltaClipper
+from peer.averaging.clipping import DeltaClipper, FastPartners
 from peer.averaging.delta import DeltaSample
 from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
@@ -76,6 +76,7 @@ class DeltaQueue:
         self._slices = slices
         self._size = sum(weight.numel() for weight in replica.state.weights.values())
         self._clipper = DeltaClipper()
+        self._fast_partners = FastPartners()
         self._random = generator
         self._measurements: deque[Measurement] = deque(maxlen=MAX_MEASUREMENTS)  # used only by the training thread
         self._effects: deque[tuple[str, Effect]] = deque()  # from the training thread to the event loop
@@ -143,10 +144,17 @@ class DeltaQueue:
     def _clip(self, exchange: Exchange) -> float:
         """Clip a delta, and return the mean factor by which its elements have been multiplied."""
         delta, model_rms = exchange.delta, exchange.model_norm / math.sqrt(self._size)
-        factors = self._clipper.clip(delta.norms, delta.layout.sizes, model_rms)
+        trust = self._stats.trust
+        clippers = [self._clipper]
+        own_clipper = self._fast_partners.find_clipper(exchange.partner, exchange.partner_weight)
+        if own_clipper is not None and not trust.is_harmful(exchange.partner):  # Its speed is only a claim.
+            clippers.append(own_clipper)
+        results = [each.clip(delta.norms, delta.layout.sizes, model_rms) for each in clippers]
+        factors = {name: max(each[name] for each in results) for name in delta.norms}
         delta.scale_(factors)
-        if self._stats.trust.is_trusted(exchange.partner):
-            self._clipper.record(exchange.partner, delta.norms, delta.layout.sizes, model_rms)
+        if trust.is_trusted(exchange.partner):
+            for clipper in clippers:
+                clipper.record(exchange.partner, delta.norms, delta.layout.sizes, model_rms)
         return fmean(factors.values(), [delta.layout.sizes[name] for name in factors])
 
     # ------------------------------------------------------------------ on the training thread

@@ -37,6 +37,7 @@ class Exchange:
         failed: The reason for the failure, if the exchange failed before its protocol started.
         model_norm: L2 norm of this peer's weights.
         record_expires_s: Expiry time of the record used to dial the partner, or 0 if this peer is the responder.
+        partner_weight: The partner's work weight.
         pull: The fraction of the way that this peer moves toward its partner (see `peer.net.records.token_count`).
         is_encoder: See `ExchangeProtocol.is_encoder`.
         trust: Factor by which this peer scales the delta (see `peer.averaging.trust`). Set when the exchange ends.
@@ -66,6 +67,7 @@ class Exchange:
     failed: Refusal | None = None
     model_norm: float = 0.0
     record_expires_s: float = 0.0
+    partner_weight: float = 1.0
     pull: float = 0.5
     is_encoder: bool = False
     trust: float = 1.0

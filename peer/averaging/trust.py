@@ -79,6 +79,10 @@ class PartnerTrust:
         """Return whether the trust in a partner is at least `MIN_TRUST`."""
         return self.trust(partner) >= MIN_TRUST
 
+    def is_harmful(self, partner: str) -> bool:
+        """Return whether a partner's recent deltas have raised the loss on average, however insignificantly."""
+        return self._score_of(partner).is_harmful
+
     @property
     def distrusted(self) -> set[str]:
         """The partners whose deltas have clearly raised the loss, and that have not regained trust since."""
