@@ -181,6 +181,22 @@ class Partition(Fault):
 
 
 @dataclass(frozen=True)
+class StreamCut(Fault):
+    """A peer uses the DHT, but has no streams to or from other peers, as if its relay had failed."""
+
+    async def inject(self, world: World) -> None:
+        await world.machines[self.peer].suffer("no-streams", self.duration_s)
+
+
+@dataclass(frozen=True)
+class DhtCut(Fault):
+    """A peer is cut off from the DHT and the public node, but its streams work."""
+
+    async def inject(self, world: World) -> None:
+        await world.machines[self.peer].suffer("no-dht", self.duration_s)
+
+
+@dataclass(frozen=True)
 class Export(Fault):
     """Somebody downloads the exact model of each peer."""
 

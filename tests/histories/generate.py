@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -13,6 +14,7 @@ from tests.histories.faults import (
     KINDS,
     Amend,
     Crash,
+    DhtCut,
     Export,
     Fault,
     Leave,
@@ -22,11 +24,14 @@ from tests.histories.faults import (
     RobustExport,
     Sleep,
     SlowConnection,
+    StreamCut,
 )
 from tests.histories.intruder import APPOINTED, LIES, RELIABLE_PEERS, Intrusion
 from tests.histories.task import Task
 
 NAMES = ("ann", "ben", "cat", "dan", "eve", "fay", "gus", "hal")
+
+MAX_SPEED_RATIO = 1000
 
 FIRST_DISHONEST_SEED = 100_000
 """The histories from this seed on have a dishonest member."""
@@ -51,6 +56,8 @@ class PeerPlan:
         clock_error_s: How far the system clock is ahead. The DHT's time is right.
         is_dialable: Whether other peers can open streams to this one.
         uses_link: Whether the peer joins with the organizer's link, and so waits for the swarm.
+        batch: The work in one step.
+        eval_s: Duration of an evaluation.
     """
 
     name: str
@@ -63,6 +70,13 @@ class PeerPlan:
     clock_error_s: float = 0.0
     is_dialable: bool = True
     uses_link: bool = False
+    batch: int = 1
+    eval_s: float = 0.0
+
+    @property
+    def speed(self) -> float:
+        """The work per second."""
+        return self.batch / self.step_s
 
 
 @dataclass(frozen=True)
@@ -90,6 +104,11 @@ class Plan:
     auxiliaries: tuple[PeerPlan, ...] = ()
 
     @property
+    def is_honest(self) -> bool:
+        """Whether there is no intruder."""
+        return not any(isinstance(each, Intrusion) for each in self.faults)
+
+    @property
     def has_other_bases(self) -> bool:
         """Whether the peers have different frozen tensors that they do not share, so that they can never agree."""
         return self.task.has_frozen and not self.task.same_init and not self.share_frozen
@@ -97,6 +116,43 @@ class Plan:
 
 def generate(seed: int) -> Plan:
     """Return the plan for a seed. Most plans are small, because a small history is cheap and easy to read."""
+    plan = _draw_schedule(seed)
+    return _vary_hardware(random.Random(f"hardware {seed}"), plan) if plan.is_honest else _bound_speed(plan)
+
+
+def draw_batches(rng: random.Random, steps_s: Sequence[float]) -> list[int]:
+    """Return a batch size for each peer, such that their speeds differ by up to `MAX_SPEED_RATIO`."""
+    ratio = rng.choice((1, 1, 10, 100, MAX_SPEED_RATIO, MAX_SPEED_RATIO))
+    exponents = [0.0, 1.0, *(rng.random() for _ in steps_s[2:])]
+    rng.shuffle(exponents)
+    slowest_s = max(steps_s)
+    return [max(1, int(ratio**each * step_s / slowest_s)) for each, step_s in zip(exponents, steps_s, strict=True)]
+
+
+def _vary_hardware(rng: random.Random, plan: Plan) -> Plan:
+    """Add unequal batches, steps and evaluations that outlast a round, and the loss of only streams or only the DHT."""
+    run = plan.run
+    peers = list(plan.peers)
+    for index, each in enumerate(peers):
+        long_s = round(rng.uniform(1.1, 2.5) * plan.round_s, 2)
+        step_s = long_s if run.round_seconds and rng.random() < 0.2 / len(peers) else each.step_s
+        peers[index] = replace(each, step_s=step_s, eval_s=long_s if rng.random() < 0.2 / len(peers) else 0.0)
+    batches = draw_batches(rng, [each.step_s for each in peers])
+    peers = [replace(each, batch=batch) for each, batch in zip(peers, batches, strict=True)]
+    if run.tokens:
+        old, new = (sum(each.speed for each in group if each.start_s < plan.round_s) for group in (plan.peers, peers))
+        run = replace(run, tokens=math.ceil(run.tokens * (new / old)))
+    kinds = [kind for kind in (StreamCut, DhtCut) if rng.random() < 0.15]
+    cuts = [_draw_fault(rng, kind, len(peers), plan.round_s * run.rounds) for kind in kinds]
+    return replace(plan, run=run, peers=tuple(peers), faults=(*plan.faults, *cuts))
+
+
+def _bound_speed(plan: Plan) -> Plan:
+    exchange = replace(plan.run.exchange, max_speed=2 * max(each.speed for each in plan.peers))
+    return replace(plan, run=replace(plan.run, exchange=exchange))
+
+
+def _draw_schedule(seed: int) -> Plan:
     rng = random.Random(seed)
     if seed >= FIRST_AUXILIARY_SEED:
         return _add_auxiliaries(rng, seed)
@@ -121,7 +177,7 @@ def _vary_peers(rng: random.Random, plan: Plan) -> Plan:
     faults += [RobustExport(0, each.at_s, 0.0) for each in plan.faults if type(each) is Export]
     if plan.has_organizer:
         peers[1:] = [replace(each, uses_link=rng.random() < 0.5) for each in peers[1:]]
-    if any(isinstance(each, Intrusion) for each in faults):  # A start that is signed too early bounds nothing.
+    if not plan.is_honest:  # A start that is signed too early bounds nothing.
         peers[0] = replace(peers[0], clock_error_s=0.0)
     elif plan.has_organizer and rng.random() < 0.15:
         faults.append(_draw_fault(rng, LostDisk, 1, plan.round_s * plan.run.rounds))
@@ -174,7 +230,7 @@ def _add_intruder(rng: random.Random, plan: Plan) -> Plan:
 
 def _prepare_for_intruders(plan: Plan) -> Plan:
     """Give a peer that is alone with an intruder a bound on the progress, and a loss to measure."""
-    exchange = replace(plan.run.exchange, non_iid=False, max_speed=2 / min(each.step_s for each in plan.peers))
+    exchange = replace(plan.run.exchange, non_iid=False)
     run = replace(plan.run, round_seconds=plan.round_s, inner_steps=None, exchange=exchange)
     task = replace(plan.task, heterogeneity=0.0, same_init=True)
     return replace(plan, run=run, task=task, has_organizer=True, validation="shared")

@@ -14,6 +14,7 @@ from peer.system import runtime
 from tests.histories.faults import Fault
 from tests.histories.generate import Plan
 from tests.histories.task import Model
+from tests.histories.work import Work
 
 
 class Entry(NamedTuple):
@@ -34,6 +35,7 @@ class Life:
         events: The event log, with the time of each record.
         progress: `Task.progress` of the model when the optimizer was created and after each step, with the time.
         adopted: The time, the source and the `Task.progress` of each state that has replaced the peer's own.
+        counts: The time, the count and the traced work of each tensor, after each step, round and replacement.
         resumable: The model in the checkpoint that was on disk at the start.
         model: The model after the script's `with` block.
         saved: The model in the checkpoint that was on disk at the end.
@@ -53,6 +55,7 @@ class Life:
     events: list[tuple[float, EventRecord]] = field(default_factory=list)
     progress: list[tuple[float, float]] = field(default_factory=list)
     adopted: list[tuple[float, str, float]] = field(default_factory=list)
+    counts: list[tuple[float, int, list[Work]]] = field(default_factory=list)
     resumable: Model | None = None
     model: Model | None = None
     saved: Model | None = None

@@ -9,6 +9,7 @@ import math
 import traceback
 from collections.abc import Callable, Iterator
 from itertools import combinations, islice, pairwise, permutations, product
+from statistics import fmean
 from typing import NamedTuple
 
 from peer.errors import ConfigError
@@ -142,8 +143,20 @@ def trained_models_are_kept(history: History) -> Iterator[Case]:
                 if not _may_be_rolled_back(history, holder, time_s)
                 and (holder is life or history.contact_s(life, holder, time_s, life.trained_until_s) >= NOTICE_S)
             ]
-            if _is_clearly_worse(final, max(held, default=0.0)):
+            if held and _is_clearly_worse(final, max(held)):
                 yield f"{life.name} ends with a progress of {final:.2f}, but {holder.name} had {max(held):.2f}"
+
+
+def counts_match_the_weights(history: History) -> Iterator[Case]:
+    """An honest swarm's counts are within a quarter of the traced work in the weights, apart from the last sweeps."""
+    for life in (*history.lives, *history.auxiliary_lives):
+        for time_s, count, tensors in life.counts:
+            low, high = map(fmean, zip(*(each.bound_count(sweep_periods=1) for each in tensors), strict=True))
+            if not math.floor(low) <= count <= math.ceil(high):
+                traced = [each.total for each in tensors]
+                yield f"at {time_s:.0f} s, {life.name} counts {count}, but its tensors hold {traced}"
+                break
+            yield None
 
 
 def joiners_get_recent_models(history: History) -> Iterator[Case]:
@@ -313,7 +326,7 @@ def intruders_decide_nothing(history: History) -> Iterator[Case]:
 
     A peer that no trained honest peer can reach may follow an intruder, but only as far as the time allows.
     """
-    if not any(isinstance(each, Intrusion) for each in history.faults):
+    if history.plan.is_honest:
         return
     run = history.plan.run
     rounds = [(time_s, record["round"]) for life in history.lives for time_s, record in life.logged("round")]
@@ -337,6 +350,7 @@ INVARIANTS: tuple[Callable[[History], Iterator[Case]], ...] = (
     auxiliaries_serve_the_final_model,
     exports_match_their_donor,
     trained_models_are_kept,
+    counts_match_the_weights,
     joiners_get_recent_models,
     checkpoints_are_used,
     optimizer_states_are_restored,

@@ -16,7 +16,7 @@ from peer.simulation.virtual_runtime import VirtualLoop, run_virtual
 from tests.histories.faults import Fault
 from tests.histories.generate import FIRST_AUXILIARY_SEED, FIRST_LARGE_SEED, Plan
 from tests.histories.history import History
-from tests.histories.intruder import Intrusion
+from tests.histories.shadow import ShadowTracers
 from tests.histories.world import Machine, World, system_hooks
 
 ENDING_S = 900.0
@@ -48,7 +48,7 @@ async def _run(history: History, folder: Path) -> None:
     assert isinstance(loop, VirtualLoop)
     history.errors = loop.errors
     plan = history.plan
-    world = World(history, folder)
+    world = World(history, folder, ShadowTracers(plan) if plan.is_honest else None)
     last_s = max(
         [0.0, *(each.start_s for each in (*plan.peers, *plan.auxiliaries)), *(each.at_s for each in plan.faults)]
     )
@@ -62,9 +62,7 @@ async def _run(history: History, folder: Path) -> None:
     await _finish(world)
     is_broken = any(+machine.conditions for machine in world.machines)
     is_broken |= not any(life.logged("start") for life in history.lives)
-    is_broken |= FIRST_LARGE_SEED <= plan.seed < FIRST_AUXILIARY_SEED or any(
-        isinstance(each, Intrusion) for each in plan.faults
-    )
+    is_broken |= FIRST_LARGE_SEED <= plan.seed < FIRST_AUXILIARY_SEED or not plan.is_honest
     history.can_agree = not (is_broken or plan.has_other_bases or history.unfinished)
     if history.can_agree and not all(machine.lives[-1].is_one_model for machine in world.trainers):
         history.reunion_s = history.now_s

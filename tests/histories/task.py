@@ -50,10 +50,14 @@ class Task:
         tensors = self._initial(peer).items()
         return nn.ParameterDict({name: nn.Parameter(each.clone(), name != "frozen") for name, each in tensors})
 
-    def backward(self, model: nn.ParameterDict, peer: int, generator: torch.Generator) -> float:
-        """Set the gradients of one batch, and return its loss."""
+    def backward(self, model: nn.ParameterDict, peer: int, generator: torch.Generator, size: float) -> float:
+        """Set the gradients of one batch, and return its loss.
+
+        The gradient is a sum over the batch, whose `size` is relative to the largest one. Its signal therefore grows
+        faster than its noise, and equal work gives an equally good model, however it is divided into steps.
+        """
         errors = self._errors(dict(model.items()), self._optimum(peer))
-        gradients = errors + self.noise * torch.randn(errors.shape, generator=generator)
+        gradients = size * errors + math.sqrt(size) * self.noise * torch.randn(errors.shape, generator=generator)
         for index in range(self.tensors):
             model[f"w{index}"].grad = gradients[index] if index < self.moving else torch.zeros(SIZE)
         return MIN_LOSS + float(errors.square().mean())

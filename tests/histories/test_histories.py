@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from peer.run.definition import Run
-from tests.histories.faults import KINDS, Error, LostDisk, Partition, RobustExport
+from tests.histories.faults import KINDS, DhtCut, Error, LostDisk, Partition, RobustExport, StreamCut
 from tests.histories.generate import (
     FIRST_AUXILIARY_SEED,
     FIRST_DISHONEST_SEED,
@@ -51,6 +51,7 @@ MIN_APPLIED = {
     "auxiliaries_serve_the_final_model": 1,
     "exports_match_their_donor": 9,
     "trained_models_are_kept": 17,
+    "counts_match_the_weights": 16,
     "joiners_get_recent_models": 12,
     "checkpoints_are_used": 6,
     "optimizer_states_are_restored": 2,
@@ -144,7 +145,7 @@ def test_the_ordinary_seeds_find_a_bug_that_is_put_back(mutation: Mutation) -> N
 
 def test_the_fast_seeds_cover_every_kind_of_fault() -> None:
     kinds = {type(fault) for seed in FAST_SEEDS for fault in generate(seed).faults}
-    assert kinds == {*KINDS, LostDisk, RobustExport, Intrusion}
+    assert kinds == {*KINDS, LostDisk, RobustExport, Intrusion, StreamCut, DhtCut}
 
 
 @pytest.mark.slow

@@ -21,6 +21,8 @@ import torch
 
 import peer
 from peer.auxiliary import mix
+from peer.averaging.delta_queue import DeltaQueue
+from peer.averaging.exchange import Exchange
 from peer.errors import PeerError, ProtocolError, Unreachable
 from peer.events import EventRecord
 from peer.lm.export.swarm_weights import WeightsFetcher
@@ -29,7 +31,9 @@ from peer.net.base import Member, Serve, Stream
 from peer.net.identity import Identity
 from peer.net.memory_network import Connection, MemoryHub, MemoryNetwork
 from peer.replica.checkpoints import checkpoint
+from peer.replica.replica import Replica
 from peer.replica.state import state_of
+from peer.replica.validator import Validator
 from peer.run import organizer
 from peer.run.amendment_store import AmendmentStore
 from peer.simulation.virtual_runtime import EPOCH_S, VirtualProcess
@@ -40,6 +44,7 @@ from peer.system import runtime
 from peer.system.home import Home
 from tests.histories.history import ExportResult, History, Life, SwarmExport
 from tests.histories.intruder import APPOINTED, Intrusion
+from tests.histories.shadow import ShadowTracers
 from tests.histories.task import LR, Model
 
 SLOW_CONNECTION = Connection(up_bits_per_s=4e3, down_bits_per_s=2e4, latency_s=0.5)
@@ -52,7 +57,8 @@ class InjectedError(RuntimeError):
 class World:
     """The machines and the network between them. It must be created on the virtual clock."""
 
-    def __init__(self, history: History, folder: Path) -> None:
+    def __init__(self, history: History, folder: Path, shadow: ShadowTracers | None = None) -> None:
+        self.shadow = shadow
         self.history = history
         self.plan = plan = history.plan
         self.folder = folder
@@ -61,6 +67,8 @@ class World:
         self.changed = asyncio.Event()
         self._partitions: list[Sequence[int]] = []
         self._exports = count()
+        self.without_streams: set[str] = set()
+        self.without_dht: dict[str, dict[tuple[str, str], Member]] = {}  # with the records from before the cut
         self.machines = [Machine(self, index) for index in range(len(plan.peers) + len(plan.auxiliaries))]
         self.trainers = self.machines[: len(plan.peers)]
         self.undialable = {each.peer_id for each in self.machines if not each.plan.is_dialable}
@@ -137,7 +145,8 @@ class World:
         """Record who can reach whom. Call this method after anything has changed."""
         groups: dict[tuple[bool, ...], set[Life]] = defaultdict(set)
         for machine in self.machines:
-            if machine.process is not None and not (machine.conditions["paused"] or machine.conditions["asleep"]):
+            is_away = machine.conditions["paused"] or machine.conditions["asleep"] or machine.is_cut
+            if machine.process is not None and not is_away:
                 groups[tuple(machine.index in group for group in self._partitions)].add(machine.process.life)
         self.history.groups.append((self.history.now_s, list(groups.values())))
         self.changed.set()
@@ -170,6 +179,11 @@ class Machine:
     def has_failed(self) -> bool:
         """Whether the last process has ended with an exception."""
         return bool(self.lives) and self.lives[-1].ending == "failed"
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether this machine has lost its streams or the DHT."""
+        return bool(self.conditions["no-streams"] or self.conditions["no-dht"])
 
     @property
     def is_serving(self) -> bool:
@@ -236,7 +250,21 @@ class Machine:
                 process.suspend()
             else:
                 process.resume()
+        self._apply_cuts()
         self.world.record_groups()
+
+    def _apply_cuts(self) -> None:
+        world = self.world
+        if self.conditions["no-streams"]:
+            world.without_streams.add(self.peer_id)
+            for link in [each for each in world.hub.links if self.peer_id in each.peers]:
+                link.cut("the route has failed")
+        else:
+            world.without_streams.discard(self.peer_id)
+        if self.conditions["no-dht"]:
+            world.without_dht.setdefault(self.peer_id, dict(world.hub.records))
+        else:
+            world.without_dht.pop(self.peer_id, None)
 
 
 class _SkewedProcess(VirtualProcess):
@@ -251,7 +279,12 @@ class _SkewedProcess(VirtualProcess):
 
 
 class Process(_SkewedProcess):
-    """Runs the training script once, and records what it observes in a `Life`."""
+    """Runs the training script once, and records what it observes in a `Life`.
+
+    Attributes:
+        set_aside: The peer's own model, while it is measuring another one in its place.
+        replacement: The models before and after the last state was loaded.
+    """
 
     def __init__(self, machine: Machine, life: Life) -> None:
         super().__init__(life.name, machine.plan.clock_error_s)
@@ -264,7 +297,12 @@ class Process(_SkewedProcess):
         momentum = world.plan.momentum
         trained = [each for each in self.model.values() if each.requires_grad]
         self.inner = torch.optim.SGD(trained, lr=LR * (1 - momentum), momentum=momentum)
-        self.network = _FaultyNetwork(self)
+        self.set_aside: Model | None = None
+        self.replacement: tuple[Model, Model] | None = None
+        self.shadow = world.shadow
+        self._remember(dict(self.model.items()))
+        self.inner.register_step_post_hook(lambda *_: self._trace_step())
+        self.network = FaultyNetwork(self)
         self.swarm = peer.Swarm(
             world.run,
             machine.home.path,
@@ -285,6 +323,12 @@ class Process(_SkewedProcess):
         """Whether this process has neither exited nor been killed."""
         return self.machine.process is self
 
+    @property
+    def count(self) -> int:
+        """The work that the peer believes its model to hold."""
+        parts = self.swarm._node.components if self.swarm._node else None
+        return parts.replica.state.tokens if parts else 0
+
     def has(self, condition: str) -> bool:
         """Return whether this process suffers from a condition of its machine."""
         return self.is_alive and self.machine.conditions[condition] > 0
@@ -301,11 +345,45 @@ class Process(_SkewedProcess):
 
     def copy_model(self) -> Model:
         """Return a copy of the model's present tensors. An auxiliary peer has its own once it has joined."""
-        tensors = dict(self.model.items())
+        tensors = dict((self.set_aside or self.model).items())
         if self.machine.is_auxiliary and self.life.logged("state-decision") + self.life.logged("start"):
             assert self.swarm.node.components is not None
             tensors |= self.swarm.node.components.replica.state.model_tensors
         return {name: each.detach().clone() for name, each in tensors.items()}
+
+    def trace_exchange(self, exchange: Exchange) -> None:
+        """Record that an exchange has produced a delta."""
+        if self.shadow:
+            partner = next(each for each in self.machine.world.machines if each.peer_id == exchange.partner).lives[-1]
+            self.shadow.compute_delta(
+                exchange.exchange_id, exchange.delta, self.life, partner, exchange.delta.layout.sizes
+            )
+
+    def trace_delta(self, delta: object, factor: float, weights: Model) -> None:
+        """Record that a delta has been applied."""
+        if self.shadow:
+            self.shadow.add_delta(self.life, delta, factor)
+            self._remember(weights)
+
+    def trace_load(self, before: Model, weights: Model) -> None:
+        """Record that a state has been loaded."""
+        self.replacement = before, {name: each.detach().clone() for name, each in weights.items()}
+        if self.shadow:
+            self.shadow.recognize(self.life, weights)
+            self._remember(weights)
+
+    def _trace_step(self) -> None:
+        if self.shadow:
+            self.shadow.add_step(self.life, self.history.now_s)
+            self._remember(dict(self.model.items()))
+
+    def _remember(self, weights: Model) -> None:
+        if self.shadow:
+            self.shadow.remember(self.life, weights)
+
+    def _record_count(self) -> None:
+        if self.shadow:
+            self.life.counts.append((self.history.now_s, self.count, self.shadow.measure_work(self.life)))
 
     def end_life(self) -> None:
         """Record the end of this process, and free its machine."""
@@ -345,6 +423,7 @@ class Process(_SkewedProcess):
         plan = self.history.plan
         script = self.machine.plan
         generator = torch.Generator().manual_seed(self.rng.getrandbits(63))
+        size = script.batch / max(each.batch for each in plan.peers)
         opt = peer.Optimizer(
             self.swarm, self.model, self.inner, eval_fn=self._eval_fn(), share_frozen=plan.share_frozen
         )
@@ -352,15 +431,16 @@ class Process(_SkewedProcess):
         for step in count():
             if self.is_alive:
                 self.life.progress.append((self.history.now_s, self._measure_progress()))
+                self._record_count()
             if opt.finished or step == script.max_steps:
                 self.life.has_ended_early = not opt.finished
                 break
-            loss = plan.task.backward(self.model, self.machine.index, generator)
+            loss = plan.task.backward(self.model, self.machine.index, generator, size)
             runtime.sleep(script.step_s)
             while self.has("stalled"):
                 runtime.sleep(1.0)
             self.raise_if_faulty("script")
-            opt.step(loss=loss)
+            opt.step(loss=loss, work=script.batch)
             opt.zero_grad()
         opt.finish()
 
@@ -374,6 +454,8 @@ class Process(_SkewedProcess):
 
         def eval_fn() -> float:
             self.raise_if_faulty("eval")
+            if self.machine.plan.eval_s:
+                runtime.sleep(self.machine.plan.eval_s)
             return measure()
 
         if plan.validation == "shared":
@@ -390,6 +472,8 @@ class Process(_SkewedProcess):
         if self.is_alive:
             self.life.events.append((self.history.now_s, record))
             self.history.note(self.life.name, "event", record)
+            if record["event"] in ("round", "state-decision", "stop"):
+                self._record_count()
             if record["event"] == "activity":
                 self.machine.world.changed.set()
             elif record["event"] == "state-decision" and record["replaced"]:
@@ -399,12 +483,13 @@ class Process(_SkewedProcess):
         return self.history.plan.task.progress(self.copy_model())
 
 
-class _FaultyNetwork(MemoryNetwork):
+class FaultyNetwork(MemoryNetwork):
     """The network of a process, whose calls can fail."""
 
     def __init__(self, process: Process) -> None:
         super().__init__(process.machine.world.hub, process.machine.peer_id)
         self._process = process
+        self._world = process.machine.world
 
     async def start(self, serve: Serve) -> None:
         if self._process.is_alive:
@@ -420,16 +505,71 @@ class _FaultyNetwork(MemoryNetwork):
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
         self._process.raise_if_faulty("dial")
-        if address.rpartition(":")[0] in self._process.machine.world.undialable:
+        callee = address.rpartition(":")[0]
+        if callee in self._world.undialable or {callee, self.peer_id} & self._world.without_streams:
             await asyncio.sleep(timeout_s)
             raise Unreachable(f"{address} does not answer")
         return await super().dial(address, timeout_s)
+
+    async def ping_public_node(self) -> bool:
+        return self.peer_id not in self._world.without_dht and await super().ping_public_node()
+
+    def _visible_records(self, run_id: str, retention_s: float = 0.0) -> list[Member]:
+        """Return the records. As in a partition, those from across a cut keep their last state until they expire."""
+        cuts = self._world.without_dht
+        found = []
+        for record in super()._visible_records(run_id, retention_s):
+            before = cuts.get(self.peer_id, cuts.get(record.peer_id)) if record.peer_id != self.peer_id else None
+            found.append(record if before is None else before.get((run_id, record.peer_id)))
+        return [each for each in found if each is not None and each.expires_s + retention_s > self.now()]
 
 
 class _TimelineHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         if isinstance(process := runtime.current(), Process) and process.is_alive:
             process.history.note(process.life.name, "message", f"{record.levelname.lower()}: {record.getMessage()}")
+
+
+@contextmanager
+def _observe_weights() -> Iterator[None]:
+    """Tell each process when the library changes its weights."""
+    real_add = DeltaQueue.add
+    real_add_delta = Replica.add_delta
+    real_load_state = Replica.load_state
+    real_measure = Validator.measure_privately
+
+    def current() -> Process:
+        process = runtime.current()
+        assert isinstance(process, Process)
+        return process
+
+    def add(queue: DeltaQueue, exchange: Exchange) -> Any:
+        current().trace_exchange(exchange)
+        return real_add(queue, exchange)
+
+    def add_delta(replica: Replica, delta: Any, factor: float, *args: Any) -> None:
+        real_add_delta(replica, delta, factor, *args)
+        current().trace_delta(delta, factor, replica.state.weights)
+
+    def load_state(replica: Replica, state: Any) -> None:
+        before = current().copy_model()
+        real_load_state(replica, state)
+        current().trace_load(before, replica.state.weights)
+
+    def measure_privately(*args: Any) -> float | None:
+        process = current()
+        process.set_aside = process.copy_model()
+        try:
+            return real_measure(*args)
+        finally:
+            process.set_aside = None
+
+    with (
+        patch.object(DeltaQueue, "add", add),
+        patch.multiple(Replica, add_delta=add_delta, load_state=load_state),
+        patch.object(Validator, "measure_privately", measure_privately),
+    ):
+        yield
 
 
 @contextmanager
@@ -462,6 +602,7 @@ def system_hooks() -> Iterator[None]:
     logger.setLevel(logging.INFO)
     try:
         with (
+            _observe_weights(),
             patch.object(torch.fft, "fft", fft),
             patch.multiple(os, fsync=fsync, statvfs=statvfs),
             patch.multiple(logger, handlers=[_TimelineHandler()], propagate=False),

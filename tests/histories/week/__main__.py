@@ -1,6 +1,6 @@
 """Replay one week with its timeline, or measure many.
 
-The exit code is 1 if an invariant is violated, or if the weeks with an auxiliary peer keep under 95% of their steps.
+The exit code is 1 if an invariant is violated, or if the weeks with an auxiliary peer keep under 95% of their work.
 """
 
 from __future__ import annotations
@@ -25,17 +25,19 @@ from tests.histories.week.world import Observations, run_week
 COLUMNS = {
     "auxiliary peer": ("auxiliary", ""),
     "weeks": ("weeks", "d"),
-    "steps in the final model": ("kept", ""),
-    "online time spent training": ("training", ""),
+    "donated time in the final model": ("donated", ""),
+    "donated time spent training": ("training", ""),
 }
 
 
 def print_timeline(seen: Observations, verbose: bool) -> None:
-    """Print the events, and once per round the steps and the loss of each model that is online."""
+    """Print the events, and once per round the traced work, the count and the loss of each model that is online."""
     timeline = seen.history.timeline
     for sample in seen.samples:
         if len(sample.online) > seen.week.has_auxiliary:
-            models = ", ".join(f"{each.life.name} {each.work.total} ({each.loss:.3f})" for each in sample.online)
+            models = ", ".join(
+                f"{each.life.name} {each.work.total} (counts {each.count}, {each.loss:.3f})" for each in sample.online
+            )
             timeline.append(Entry(sample.time_s, "work", "process", models))
     timeline.sort(key=lambda each: each.time_s)
     print(*format_history(seen.history, verbose), sep="\n")
@@ -44,9 +46,15 @@ def print_timeline(seen: Observations, verbose: bool) -> None:
 def print_result(week: Week, result: Result, cpu_s: float) -> None:
     """Print the figures of a week, and the first violation of each invariant."""
     options = {"auxiliary peer": week.has_auxiliary, "non_iid": week.non_iid, "token budget": week.tokens}
+    options |= {cut.condition: True for each in week.volunteers for cut in each.cuts}
+    options["slow evaluation"] = any(each.eval_rounds for each in week.volunteers)
     traits = [*week.habits, f"{week.validation} validation", *filter(options.get, options)]
     print(f"seed {week.seed}: {len(week.volunteers)} peers, {', '.join(traits)}")
-    print(f"  {result.kept:.1%} of steps kept, {result.training:.1%} of time training ({cpu_s:.0f} CPU seconds)")
+    print("  work per round:", *(f"{each.steps_per_round:g}×{each.batch}" for each in week.volunteers))
+    print(
+        f"  {result.donated:.1%} of the time in the final model, {result.training:.1%} training, {result.kept:.1%} "
+        f"of the work kept, loss {result.loss:.3f} (ideal: {result.ideal_loss:.3f}), {cpu_s:.0f} CPU seconds"
+    )
     counts = Counter(each.invariant for each in result.violations)
     for invariant, detail in dict(reversed(result.violations)).items():
         print(f"  VIOLATED {invariant} ({counts[invariant]} times): {detail}")
@@ -62,20 +70,20 @@ def summarize(results: dict[Week, Result]) -> Report:
     rows = []
     for has_auxiliary in (True, False):
         if weeks := {week: result for week, result in results.items() if week.has_auxiliary == has_auxiliary}:
-            kept = [each.kept for each in weeks.values()]
-            training = [each.training for each in weeks.values()]
+            names = ("donated", "training", "kept", "loss", "ideal_loss")
+            figures = {name: [getattr(each, name) for each in weeks.values()] for name in names}
             rows.append(
                 {
                     "auxiliary": "with" if has_auxiliary else "without",
                     "weeks": len(weeks),
-                    "kept": describe(kept),
-                    "training": describe(training),
-                    "by_seed": {"seed": [week.seed for week in weeks], "kept": kept, "training": training},
+                    "donated": describe(figures["donated"]),
+                    "training": describe(figures["training"]),
+                    "by_seed": {"seed": [week.seed for week in weeks], **figures},
                 }
             )
     failures = [f"seed {week.seed} violates an invariant" for week, result in results.items() if result.violations]
     if fmean([result.kept for week, result in results.items() if week.has_auxiliary] or [1.0]) < MIN_KEPT:
-        failures.append(f"the weeks with an auxiliary peer keep under {MIN_KEPT:.0%} of their steps")
+        failures.append(f"the weeks with an auxiliary peer keep under {MIN_KEPT:.0%} of their work")
     sizes = sorted(len(week.volunteers) for week in results)
     peers = f"{sizes[0]} to {sizes[-1]}" if sizes[0] < sizes[-1] else sizes[0]
     return Report(f"Weeks of {peers} volunteers", COLUMNS, rows, failures=failures)

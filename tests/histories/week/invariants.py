@@ -1,7 +1,7 @@
-"""What must hold in every honest week, without exceptions. As in the short histories, an invariant yields its cases.
+"""What must hold in every honest week. As in the short histories, an invariant yields its cases.
 
 Work is read from the weights (see `tests.histories.week.task`). Gossip takes time, so every comparison of two models
-leaves out as many steps as are recent.
+leaves out as much work as is recent. A peer that lacks its streams or the DHT need not share its model meanwhile.
 """
 
 from __future__ import annotations
@@ -9,21 +9,34 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import lru_cache
 from itertools import combinations
 from statistics import median_low
 from typing import NamedTuple
 
+import numpy as np
+
+from peer.run.definition import ExchangeConfig
 from tests.histories.history import Life
 from tests.histories.invariants import MAX_DIVERGENCE, Case, Violation
-from tests.histories.week.scale import ROUND_S
-from tests.histories.week.task import RECENT_ROUNDS
+from tests.histories.week.scale import ROUND_S, SWEEP_ROUNDS
 from tests.histories.week.world import Observations, RaisedAlarm, Reading, Sample
+from tests.histories.work import Work
+
+RECENT_ROUNDS = 2 * ExchangeConfig.max_lag
+"""A model's steps are recent for this many rounds of training: `max_lag`, and as much again to reach a partner."""
+
+MIN_EFFICIENCY = 1 / 2
+"""The final model is as good as that of an ideal swarm after this fraction of its training."""
+
+WORSE = 0.02
+"""A model is measurably worse if its loss is higher by this fraction."""
 
 SOON_S = RECENT_ROUNDS * ROUND_S
 """Time after its arrival or its download by which a peer holds the model of the others."""
 
 MIN_KEPT = 0.95
-"""Fraction of the steps that must end up in the final model if the run has an auxiliary peer."""
+"""Fraction of the work that must end up in the final model if the run has an auxiliary peer."""
 
 MAX_DOWNLOADS = 4
 """A peer that has received this many models in one session is judged even if it keeps downloading."""
@@ -36,11 +49,12 @@ def furthest_work_never_falls(seen: Observations) -> Iterator[Case]:
         sessions = {(each.life, each.since_s): each for each in sample.online}
         if not any(each.work.total for each in sample.online if each.life in seen.history.auxiliary_lives):
             peaks = {key: each for key, each in peaks.items() if key in sessions}
+        peaks = {key: each for key, each in peaks.items() if key in sessions or each.cut_s < each.since_s}
         if peaks:
             peak = max(peaks.values(), key=_settled)
             total = max(each.work.total for each in sample.online)
-            if total < peak.work.settled:
-                yield f"{_when(sample)} the furthest model has {total} steps; {peak.life.name} had {peak.work.total}"
+            if total < _settled(peak):
+                yield f"{_when(sample)} the furthest model has a work of {total}; {peak.life.name} had {peak.work.total}"
                 peaks.clear()
             yield None
         peaks |= {key: max(each, peaks.get(key, each), key=_settled) for key, each in sessions.items()}
@@ -58,13 +72,51 @@ def peers_in_contact_share_one_model(seen: Observations) -> Iterator[Case]:
         for each in sample.online:
             is_idle = each.work.steps == earlier.get(each.life)
             busy_s = max(downloads_s.values(), default=0.0) if is_idle else downloads_s.get(each.life, 0.0)
-            if max(each.since_s, busy_s) + SOON_S <= sample.time_s:
+            if max(each.since_s, each.cut_s, busy_s) + SOON_S <= sample.time_s:
                 ready.append(each)
         for pair in combinations(ready, 2):
             for one, other in (pair, pair[::-1]):
-                if (missing := one.work.count_missing(other.work)) > other.work.spreading:
-                    yield f"{_when(sample)} {one.life.name} lacks {missing} steps of {other.life.name}"
+                if (missing := one.work.count_missing(other.work)) > _count_spreading(other.work):
+                    yield f"{_when(sample)} {one.life.name} lacks {missing} of the work of {other.life.name}"
             yield None
+
+
+def counts_match_the_weights(seen: Observations) -> Iterator[Case]:
+    """A peer's count is within a quarter of the traced work in its weights, apart from the last few sweeps."""
+    for sample in seen.samples:
+        for each in sample.online:
+            low, high = each.work.bound_count(SWEEP_ROUNDS)
+            if not low <= each.count <= high:
+                yield f"{_when(sample)} {each.life.name} counts {each.count}, but its weights hold {each.work.total}"
+            yield None
+
+
+def final_loss_is_near_the_ideal(seen: Observations) -> Iterator[Case]:
+    """The work has not only left a trace in the final model, but has lowered its loss."""
+    limit = seen.task.predict_loss(MIN_EFFICIENCY * _count_ideal_steps(seen))
+    for life in seen.finishers:
+        if life.model is not None:
+            loss = seen.task.loss(life.model)
+            yield None if loss <= limit else f"{life.name} ends with a loss of {loss:.3f}; the limit is {limit:.3f}"
+
+
+def _count_ideal_steps(seen: Observations) -> float:
+    """Return how many steps with the largest batch one machine needs to match an ideal swarm with the same steps.
+
+    In that swarm, every step continues from the furthest model that is online, and n equal peers advance n^¾ times as
+    fast as one, which is what the outer rule aims at. Steps without streams are wasted.
+    """
+    ledger = seen.task.ledger
+    volunteers = seen.week.volunteers
+    sizes = np.array([each.batch for each in volunteers]) / max(each.batch for each in volunteers)
+    held = np.zeros(len(volunteers) + 1)
+    for index, sample in enumerate(seen.samples):
+        online = [each.life.peer for each in sample.online if each.cut_s < sample.time_s]
+        work = sizes * np.bincount(ledger.peers[ledger.periods == index], minlength=len(volunteers))
+        if training := [peer for peer in online if peer < len(volunteers) and work[peer]]:
+            furthest = held[online].max() + work[training].sum() ** 0.75 * work[training].max() ** 0.25
+            held[training] = held[-1] = furthest  # The last entry is the auxiliary peer, if it is ever online.
+    return float(max((held[life.peer] for life in seen.finishers), default=0.0))
 
 
 def finishers_succeed(seen: Observations) -> Iterator[Case]:
@@ -93,8 +145,9 @@ def offline_models_are_announced(seen: Observations) -> Iterator[Case]:
     """A peer that returns while a further model is offline is told so within a minute."""
     for life, sample in seen.returns:
         reachable = max((each.work.total for each in sample.online), default=0)
-        has_model = any(each.life is life and each.work.total for each in sample.online)
-        if has_model and (further := [each for each in sample.offline if each.work.settled > reachable]):
+        has_model = any(each.life is life and each.work.total and each.cut_s < each.since_s for each in sample.online)
+        published = [each for each in sample.offline if each.cut_s < each.since_s]
+        if has_model and (further := [each for each in published if _settled(each) > reachable]):
             alarms = life.logged("alarm", what="further-model-offline")
             is_told = [record["on"] for time_s, record in alarms if time_s <= sample.time_s][-1:] == [True]
             yield None if is_told else f"{_when(sample)} {life.name} is not told of the model of {further[0].life.name}"
@@ -106,12 +159,28 @@ INVARIANTS: tuple[Callable[[Observations], Iterator[Case]], ...] = (
     finishers_succeed,
     alarms_are_true,
     offline_models_are_announced,
+    counts_match_the_weights,
+    final_loss_is_near_the_ideal,
 )
 
 
 def _is_further_model_offline(seen: Observations, alarm: RaisedAlarm) -> bool:
-    reachable = max(_own(alarm).work.total, *map(_settled, alarm.sample.online))
-    return any(each.work.total > reachable for each in alarm.sample.offline)
+    """Return whether a further model is offline, or on the other side of a cut."""
+    own = _own(alarm)
+    now_s = alarm.sample.time_s
+    hidden = [each for each in alarm.sample.online if max(own.cut_s, each.cut_s) + ROUND_S >= now_s]
+    reachable = max([own.work.total, *(_settled(each) for each in alarm.sample.online if each not in hidden)])
+    return any(each.work.total > reachable for each in (*alarm.sample.offline, *hidden))
+
+
+def _has_lost_a_model(seen: Observations, alarm: RaisedAlarm) -> bool:
+    """Return whether the last replacement has cost more than the work of `max_lag` rounds, or has raised the loss."""
+    if alarm.replacement is None:
+        return False
+    data = alarm.life.peer if seen.week.validation == "own" and alarm.life in seen.history.lives else None
+    old, new = map(seen.task.measure_work, alarm.replacement)
+    old_loss, new_loss = (seen.task.loss(each, data) for each in alarm.replacement)
+    return new.count_missing(old) > old.count_recent(ExchangeConfig.max_lag) or new_loss > (1 + WORSE) * old_loss
 
 
 def _has_no_exchanges(seen: Observations, alarm: RaisedAlarm) -> bool:
@@ -136,11 +205,12 @@ def _has_loss_risen(seen: Observations, alarm: RaisedAlarm) -> bool:
 
 TRUTHS: dict[str, Callable[[Observations, RaisedAlarm], bool]] = {
     "further-model-offline": _is_further_model_offline,
+    "model-replaced": _has_lost_a_model,
     "no-exchanges": _has_no_exchanges,
     "divergence": _has_diverged,
     "loss-spike": _has_loss_risen,
 }
-"""Every other alarm is false: nobody is dishonest or too slow, nothing is broken, and the task cannot be overfitted."""
+"""Every other alarm is false: nobody is dishonest, no machine is broken, and the task cannot be overfitted."""
 
 
 class Result(NamedTuple):
@@ -148,25 +218,41 @@ class Result(NamedTuple):
 
     Attributes:
         cases: The number of situations to which each invariant has applied.
-        kept: The fraction of all steps that the final model contains. If there are several, the median one counts.
+        donated: The fraction of the volunteers' online time that they have spent on steps that the final model
+            contains. If there are several final models, the median one counts.
+        kept: The fraction of the work that the final model contains, without the periods in which any peer was cut off.
+        loss: The loss of the final model.
+        ideal_loss: The final loss of an ideal swarm.
         training: The fraction of the volunteers' online time that they have spent on steps.
     """
 
     violations: list[Violation]
     cases: Counter[str]
+    donated: float
     kept: float
+    loss: float
+    ideal_loss: float
     training: float
 
 
 def judge(seen: Observations) -> Result:
     """Check all invariants, and measure how much of the volunteers' time and work was used."""
     cases = [(each.__name__, case) for each in INVARIANTS for case in each(seen)]
-    finals = [seen.task.measure_work(life.model).total if life.model else 0 for life in seen.finishers]
+    ledger = seen.task.ledger
+    models = [life.model for life in seen.finishers if life.model]
+    finals = [seen.task.measure_work(life.model) if life.model else Work(ledger, 0) for life in seen.finishers]
+    cuts = [cut for each in seen.week.volunteers for cut in each.cuts]
+    uncut = ledger.select(
+        ~np.isin(ledger.periods, [at for cut in cuts for at in range(int(cut.start), int(cut.end) + 1)])
+    )
     steps = [(len(life.progress[1:]), seen.history.plan.peers[life.peer].step_s) for life in seen.history.lives]
     return Result(
         violations=[Violation(name, case) for name, case in cases if case],
         cases=Counter(name for name, _ in cases),
-        kept=median_low(finals or [0]) / sum(count for count, _ in steps),
+        donated=median_low([ledger.sum_time_s(each.steps) for each in finals] or [0.0]) / seen.online_s,
+        kept=median_low([1 - each.count_missing(uncut) / uncut.total for each in finals] or [0.0]),
+        loss=median_low([seen.task.loss(each) for each in models] or [math.nan]),
+        ideal_loss=seen.task.predict_loss(_count_ideal_steps(seen)),
         training=sum(count * step_s for count, step_s in steps) / seen.online_s,
     )
 
@@ -175,8 +261,17 @@ def _own(alarm: RaisedAlarm) -> Reading:
     return next(each for each in alarm.sample.online if each.life is alarm.life)
 
 
+@lru_cache(maxsize=1024)
 def _settled(reading: Reading) -> int:
-    return reading.work.settled
+    return reading.work.total - reading.work.count_recent(RECENT_ROUNDS)
+
+
+@lru_cache(maxsize=64)
+def _count_spreading(work: Work) -> int:
+    """Return how much of a model's work gossip cannot have carried to all peers yet."""
+    peers = max(2, work.ledger.count_peers(work.ledger.find_concurrent(work.steps, RECENT_ROUNDS + 1)))
+    # A rumor reaches n peers after log₂ n + ln n turns (Pittel, 1987), and each weight has one turn per sweep.
+    return work.count_recent(ExchangeConfig.max_lag + round(SWEEP_ROUNDS * (math.log2(peers) + math.log(peers))))
 
 
 def _when(sample: Sample) -> str:

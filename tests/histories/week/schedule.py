@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
+from tests.histories.generate import draw_batches
 from tests.histories.week.scale import DOWNLOAD_ROUNDS, ROUNDS_PER_HOUR
 
 FIRST_LARGE_SEED = 1000
@@ -35,12 +36,33 @@ class Session(NamedTuple):
     departure: Departure = "goodbye"
 
 
+class Cut(NamedTuple):
+    """A period in which a machine has lost only its streams, or only the DHT."""
+
+    start: float
+    end: float
+    condition: Literal["no-streams", "no-dht"]
+
+
 @dataclass(frozen=True)
 class Volunteer:
-    """One key and its home folder. A person who returns with a new key is another volunteer."""
+    """One key and its home folder. A person who returns with a new key is another volunteer.
+
+    Attributes:
+        batch: The work in one step.
+        eval_rounds: Duration of an evaluation.
+    """
 
     sessions: tuple[Session, ...]
-    steps_per_round: int = 2
+    steps_per_round: float = 2
+    batch: int = 1
+    eval_rounds: float = 0.0
+    cuts: tuple[Cut, ...] = ()
+
+    @property
+    def speed(self) -> float:
+        """The work per round."""
+        return self.batch * self.steps_per_round
 
     def is_online(self, time: float) -> bool:
         """Return whether one of the sessions includes a time."""
@@ -55,7 +77,7 @@ class Week:
 
     Attributes:
         rounds: See `peer.Run`.
-        tokens: The run's budget of steps, if any.
+        tokens: The run's budget of work, if any.
         validation: See `tests.histories.generate.Plan`.
         habits: The entries of `HABITS` from which the sessions were drawn.
     """
@@ -81,12 +103,48 @@ def generate(seed: int, rounds_per_hour: int = ROUNDS_PER_HOUR) -> Week:
         for sessions in _draw_sessions(rng, peers, habits)
     )
     has_auxiliary = bool(seed % 2)
-    tokens, rounds = _estimate_progress(volunteers, has_auxiliary, 24 * DAYS * rounds_per_hour)
-    week = Week(
-        _shorten_gaps(volunteers, MAX_GAP_HOURS * rounds_per_hour), rounds, has_auxiliary, habits=habits, seed=seed
-    )
+    week = Week((), 0, has_auxiliary, habits=habits, seed=seed)
     week = replace(week, validation=rng.choice(("none", "own", "shared")), non_iid=rng.random() < 0.3)
-    return replace(week, rounds=2 * rounds, tokens=tokens) if rng.random() < 0.4 else week
+    has_budget = rng.random() < 0.4
+    hardware = random.Random(f"hardware of week {seed // 2}")
+    volunteers = _vary_hardware(hardware, volunteers, has_budget)
+    tokens, rounds = _estimate_progress(volunteers, has_auxiliary, 24 * DAYS * rounds_per_hour)
+    volunteers = _add_cuts(hardware, _shorten_gaps(volunteers, MAX_GAP_HOURS * rounds_per_hour))
+    week = replace(week, volunteers=volunteers, rounds=rounds)
+    return replace(week, rounds=2 * rounds, tokens=tokens) if has_budget else week
+
+
+def _vary_hardware(rng: random.Random, volunteers: Sequence[Volunteer], has_budget: bool) -> tuple[Volunteer, ...]:
+    """Add unequal batches, and steps and evaluations that outlast a round."""
+    chance = 0.4 / len(volunteers)
+    volunteers = [
+        replace(
+            each,
+            steps_per_round=rng.choice((0.4, 0.8)) if rng.random() < chance else each.steps_per_round,
+            eval_rounds=rng.choice((1.2, 2.0)) if rng.random() < chance else 0.0,
+        )
+        for each in volunteers
+    ]
+    while True:
+        batches = draw_batches(rng, [1 / each.steps_per_round for each in volunteers])
+        varied = tuple(replace(each, batch=batch) for each, batch in zip(volunteers, batches, strict=True))
+        # Much slower machines would need months for what a fast one has left of a budget.
+        last_speed = sum(each.speed for each in varied if each.sessions[-1].end == math.inf)
+        if not has_budget or 2 * last_speed >= max(each.speed for each in varied):
+            return varied
+
+
+def _add_cuts(rng: random.Random, volunteers: Sequence[Volunteer]) -> tuple[Volunteer, ...]:
+    """Let up to two sessions lose their streams or the DHT, for a while or until they end."""
+    varied = list(volunteers)
+    for condition in ("no-streams", "no-dht"):
+        index = rng.randrange(len(varied))
+        sessions = [each for each in varied[index].sessions if each.start > 0 and each.end < math.inf]
+        if sessions and rng.random() < 0.5:
+            start, end, _ = rng.choice(sessions)
+            times = (round(start + share * (end - start), 2) for share in (rng.uniform(0, 0.4), rng.choice((0.7, 1))))
+            varied[index] = replace(varied[index], cuts=(*varied[index].cuts, Cut(next(times), next(times), condition)))
+    return tuple(varied)
 
 
 def _draw_sessions(rng: random.Random, peers: int, habits: Sequence[str]) -> Iterator[list[Session]]:
@@ -158,20 +216,20 @@ def _shorten_gaps(volunteers: Sequence[Volunteer], max_gap: float) -> tuple[Volu
 
 
 def _estimate_progress(volunteers: Sequence[Volunteer], has_auxiliary: bool, duration: int) -> tuple[int, int]:
-    """Return about how many steps and rounds an ideal swarm completes, so that the run can be made to last a week."""
-    held = {0: (0, 0)}
+    """Return about the work and the rounds that an ideal swarm completes, so that the run can last a week."""
+    held = {0: (0.0, 0)}
     downloaded = [0.0] * len(volunteers)
-    furthest = (0, 0)
+    furthest = (0.0, 0)
     for time in range(duration):
         online = [index for index, each in enumerate(volunteers) if each.is_online(time)]
         furthest = max([furthest if has_auxiliary else (0, 0), *(held.get(index, (0, 0)) for index in online)])
         holders = [index for index in online if held.get(index) == furthest]
         if holders:
-            furthest = (furthest[0] + sum(volunteers[index].steps_per_round for index in holders), furthest[1] + 1)
+            furthest = (furthest[0] + sum(volunteers[index].speed for index in holders), furthest[1] + 1)
         for index in online:
             if index not in holders:
                 downloaded[index] += 5 if has_auxiliary else min(3, len(holders) / (len(online) - len(holders)))
             if index in holders or downloaded[index] >= DOWNLOAD_ROUNDS:
                 held[index] = furthest
                 downloaded[index] = 0.0
-    return furthest
+    return int(furthest[0]), furthest[1]

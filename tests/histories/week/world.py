@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import peer
 from peer.events import EventRecord
 from peer.net.base import Serve, Stream
-from peer.net.memory_network import Connection, MemoryNetwork
+from peer.net.memory_network import Connection
 from peer.net.wire.peer_pb2 import Message
 from peer.run.definition import ExchangeConfig
 from peer.simulation.virtual_runtime import run_virtual
@@ -23,9 +23,10 @@ from tests.histories.run import _MEMORY_DISK, EXIT_S, _own_garbage
 from tests.histories.task import Model
 from tests.histories.week import scale
 from tests.histories.week.scale import ROUND_S
-from tests.histories.week.schedule import Session, Volunteer, Week
-from tests.histories.week.task import TracedTask, Work
-from tests.histories.world import Machine, Process, World, system_hooks
+from tests.histories.week.schedule import Cut, Session, Volunteer, Week
+from tests.histories.week.task import TracedTask
+from tests.histories.work import Work
+from tests.histories.world import FaultyNetwork, Machine, Process, World, system_hooks
 
 OVERTIME_ROUNDS = 400
 """Time that the peers have to finish once the last session has begun."""
@@ -38,6 +39,8 @@ class Reading(NamedTuple):
     """A measurement of one peer's model.
 
     Attributes:
+        count: The work that the peer believes its model to hold.
+        cut_s: When the peer last lacked its streams or the DHT.
         since_s: When the peer came online.
         downloads: How many models' worth of blocks it has received since then.
         downloaded_s: When it last received a block.
@@ -46,6 +49,8 @@ class Reading(NamedTuple):
     life: Life
     work: Work
     loss: float
+    count: int
+    cut_s: float
     since_s: float
     downloads: float
     downloaded_s: float
@@ -60,12 +65,13 @@ class Sample(NamedTuple):
 
 
 class RaisedAlarm(NamedTuple):
-    """An alarm, and the truth at the time."""
+    """An alarm, and the truth at the time. For `replacement`, see `Process`."""
 
     life: Life
     record: EventRecord
     sample: Sample
     models: dict[Life, Model]
+    replacement: tuple[Model, Model] | None
 
 
 @dataclass
@@ -93,8 +99,8 @@ def run_week(week: Week) -> Observations:
     """Carry out a week. The result depends only on the argument."""
     sessions = [(each.steps_per_round, session) for each in week.volunteers for session in each.sessions]
     deadline = max(each.end + 1 if each.end < math.inf else each.start + OVERTIME_ROUNDS for _, each in sessions)
-    max_steps = sum(speed * (min(session.end, deadline) - session.start + 1) for speed, session in sessions)
-    task = TracedTask(week.seed, len(week.volunteers), int(max_steps), week.non_iid)
+    max_steps = sum(1 + speed * (min(session.end, deadline) - session.start + 1) for speed, session in sessions)
+    task = TracedTask(week, int(max_steps))
     seen = Observations(week, task, History(_plan(week, task)))
 
     async def run(folder: str) -> None:
@@ -115,7 +121,18 @@ def _plan(week: Week, task: TracedTask) -> Plan:
     exchange = ExchangeConfig(per_round=scale.SLICES, codec="none", non_iid=week.non_iid)
     run = peer.Run("week", rounds=week.rounds, round_seconds=ROUND_S, tokens=week.tokens, exchange=exchange)
     peers = tuple(
-        PeerPlan(f"p{index}.", 0.0, ROUND_S / each.steps_per_round, None, False, 0.0, Connection(), uses_link=index > 0)
+        PeerPlan(
+            f"p{index}.",
+            0.0,
+            ROUND_S / each.steps_per_round,
+            None,
+            False,
+            0.0,
+            Connection(),
+            uses_link=index > 0,
+            batch=each.batch,
+            eval_s=each.eval_rounds * ROUND_S,
+        )
         for index, each in enumerate(week.volunteers)
     )
     auxiliaries = (replace(peers[0], name="aux", serve=True),) * week.has_auxiliary
@@ -147,6 +164,8 @@ class _WeekWorld(World):
         volunteers = [*self.seen.week.volunteers, Volunteer((Session(0.0),))]
         async with asyncio.TaskGroup() as tasks:
             schedules = [tasks.create_task(each.follow(volunteers[each.index])) for each in self.hosts.values()]
+            for host in self.hosts.values():
+                schedules += [tasks.create_task(host.suffer_cut(each)) for each in volunteers[host.index].cuts]
             sampling = tasks.create_task(self._keep_sampling())
             ending = tasks.create_task(self.has_run_ended.wait())
             await asyncio.wait([ending], timeout=deadline_s)
@@ -185,6 +204,7 @@ class _Host(Machine):
         self.is_online = False
         self.left_with: Reading | None = None
         self._since_s = 0.0
+        self._cut_s = -math.inf
         self._blocks = 0
         self._up_free_s = 0.0
         self._down_free_s = 0.0
@@ -213,6 +233,20 @@ class _Host(Machine):
                 case "vanish":
                     self.crash()
 
+    async def suffer_cut(self, cut: Cut) -> None:
+        """Lose the streams or the DHT for some time, but at most until this coroutine is cancelled."""
+        world = self.world
+        await asyncio.sleep(cut.start * ROUND_S - world.now())
+        world.history.note(self.plan.name, "fault", f"begins: {cut}")
+        await self.suffer(cut.condition, math.inf)
+        try:
+            await asyncio.sleep(cut.end * ROUND_S - world.now())
+        finally:
+            world.history.note(self.plan.name, "fault", f"ends: {cut}")
+            self._cut_s = world.now()
+            self.conditions[cut.condition] -= 1
+            self._apply_cuts()
+
     def go_offline(self) -> None:
         """Record the end of a session."""
         if self.is_online:
@@ -227,7 +261,17 @@ class _Host(Machine):
         model = self.process.copy_model()
         downloads = self._blocks / scale.BLOCKS
         work = task.measure_work(model)
-        return Reading(self.process.life, work, task.loss(model), self._since_s, downloads, self._down_free_s)
+        cut_s = self.world.now() if self.is_cut else self._cut_s
+        return Reading(
+            self.process.life,
+            work,
+            task.loss(model),
+            self.process.count,
+            cut_s,
+            self._since_s,
+            downloads,
+            self._down_free_s,
+        )
 
     def queue_block(self, joiner: _Host, size_bytes: int) -> float:
         """Queue a block on this machine's uplink and on the joiner's downlink, and return when it has arrived."""
@@ -250,7 +294,7 @@ class _Host(Machine):
         if self.process is None:
             self.lives.append(Life(f"{self.plan.name}{len(self.lives) + 1}", self.index, self.peer_id, self._since_s))
             self.process = _HostProcess(self, self.lives[-1])
-        self.conditions.clear()
+        del self.conditions["paused"], self.conditions["asleep"]
         self._apply_conditions()
 
 
@@ -267,7 +311,7 @@ class _HostProcess(Process):
             serve=host.plan.serve,
             max_upload=None if host.is_auxiliary else scale.exchange_allowance(world.seen.task.parameters),
         )
-        network = _HostNetwork(host)
+        network = _HostNetwork(self)
         self.swarm = peer.Swarm(
             world.run, host.home, organize=False, config=config, network=network, on_event=self._log
         )
@@ -284,17 +328,17 @@ class _HostProcess(Process):
         if record["event"] == "alarm" and record["on"]:
             online = [each.process for each in world.hosts.values() if each.process and each.is_online]
             models = {each.life: each.copy_model() for each in online}
-            world.seen.alarms.append(RaisedAlarm(self.life, record, world.sample(), models))
+            world.seen.alarms.append(RaisedAlarm(self.life, record, world.sample(), models, self.replacement))
         elif record["event"] == "activity" and record["phase"] == "finishing" and not self.machine.is_auxiliary:
             world.has_run_ended.set()
 
 
-class _HostNetwork(MemoryNetwork):
+class _HostNetwork(FaultyNetwork):
     """A network whose streams are `_BlockStream` objects."""
 
-    def __init__(self, host: _Host) -> None:
-        super().__init__(host.world.hub, host.peer_id)
-        self._host = host
+    def __init__(self, process: _HostProcess) -> None:
+        super().__init__(process)
+        self._host = process.machine
 
     async def start(self, serve: Serve) -> None:
         await super().start(lambda stream: serve(self._wrap(stream)))

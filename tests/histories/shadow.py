@@ -1,0 +1,77 @@
+"""The tracers of the short histories, which are kept beside the weights because a lossy codec would spoil them.
+
+Each tensor has its own tracers. An applied delta moves them by the factor with which it moves the tensor. A state that
+is loaded, from a donor or from a disk, gets the tracers of the most similar weights that any peer has held. Nothing
+here reads a count, a round or a record. Unlike the tracers of a week, these do not notice a delta with wrong contents.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from tests.histories.generate import Plan
+from tests.histories.history import Life
+from tests.histories.task import Model
+from tests.histories.work import Ledger, Work
+
+Tracers = NDArray[np.float64]
+"""One row per tensor, and one column per step. Columns of zeros at the end may be missing."""
+
+
+class ShadowTracers:
+    """The tracers of all models of an honest history. A period of the ledger is one sweep."""
+
+    def __init__(self, plan: Plan) -> None:
+        sweep_s = plan.round_s * plan.task.tensors / plan.run.exchange.per_round
+        self._ledger = Ledger([each.batch for each in plan.peers], [each.step_s for each in plan.peers], sweep_s)
+        self._names = [f"w{index}" for index in range(plan.task.tensors)]
+        self._tracers = defaultdict[Life, Tracers](lambda: np.zeros((len(self._names), 0)))
+        self._exchanges: dict[object, dict[Life, Tracers]] = {}
+        self._deltas: dict[object, Tracers] = {}
+        self._held: list[tuple[torch.Tensor, Tracers]] = []
+
+    def add_step(self, life: Life, time_s: float) -> None:
+        """Give a model the tracer of a new step."""
+        number = self._ledger.add_step(life.peer, time_s)
+        self._tracers[life] = self._pad(self._tracers[life])
+        self._tracers[life][:, number] = 1.0
+
+    def compute_delta(
+        self, exchange_id: object, delta: object, life: Life, partner: Life, names: Iterable[str]
+    ) -> None:
+        """Record the difference in some tensors that two peers had when the first of them completed an exchange."""
+        before = self._exchanges.setdefault(exchange_id, {each: self._tracers[each] for each in (life, partner)})
+        theirs = next(tracers for each, tracers in before.items() if each.peer != life.peer)
+        is_exchanged = np.isin(self._names, list(names))[:, None]
+        self._deltas[delta] = is_exchanged * (self._pad(theirs) - self._pad(before[life]))
+
+    def add_delta(self, life: Life, delta: object, factor: float) -> None:
+        """Move a model's tracers toward those of its partner."""
+        self._tracers[life] = self._pad(self._tracers[life]) + abs(factor) * self._pad(self._deltas.pop(delta))
+
+    def remember(self, life: Life, model: Model) -> None:
+        """Record the weights that belong to a model's present tracers."""
+        self._held.append((self._flatten(model), self._tracers[life]))
+
+    def recognize(self, life: Life, model: Model) -> None:
+        """Give a model that has been loaded the tracers of its origin."""
+        held = self._held[::-1]
+        distances = (torch.stack([weights for weights, _ in held]) - self._flatten(model)).norm(dim=1)
+        self._tracers[life] = held[int(distances.argmin())][1]
+
+    def measure_work(self, life: Life) -> list[Work]:
+        """Return the steps in each tensor of a model."""
+        return [self._ledger.trace(row) for row in self._tracers[life]]
+
+    def _flatten(self, model: Model) -> torch.Tensor:
+        return torch.cat([model[name].detach() for name in self._names])
+
+    def _pad(self, tracers: Tracers) -> Tracers:
+        padded = np.zeros((len(self._names), len(self._ledger.peers)))
+        padded[:, : tracers.shape[1]] = tracers
+        return padded
