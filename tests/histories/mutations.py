@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
 from unittest.mock import patch
 
 from peer.net.records.fingerprint import Projection
@@ -14,7 +15,7 @@ from peer.node.node import Node
 from peer.node.verdict import Outcome, Verdict
 from peer.replica import replica
 from peer.replica.projection import project_weights
-from peer.replica.state import Tensors
+from peer.replica.state import State, Tensors
 from peer.statesync import replacement, server, witnesses
 from peer.system.error_alarm import ErrorAlarm
 
@@ -98,6 +99,21 @@ def highest_round_wins() -> Iterator[None]:
 def unchecked_download() -> Iterator[None]:
     """A joiner believes its donors."""
     with patch.object(witnesses, "find_supporters", lambda _, sketches: dict.fromkeys(sketches, True)):
+        yield
+
+
+@contextmanager
+def discarded_downloads() -> Iterator[None]:
+    """A member that returns with a model of its own moves only a tenth of the way to the one that it has downloaded."""
+    real_catch_up = replica.Replica.catch_up
+
+    def catch_up(own: replica.Replica, state: State) -> None:
+        if own.weights_status == "trained" and not own.is_auxiliary:
+            weights = {name: each.detach().lerp(state.weights[name], 0.1) for name, each in own.state.weights.items()}
+            state = replace(state, weights=weights, anchor=weights)
+        real_catch_up(own, state)
+
+    with patch.object(replica.Replica, "catch_up", catch_up):
         yield
 
 

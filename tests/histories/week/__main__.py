@@ -9,13 +9,14 @@ import argparse
 import sys
 import time
 from collections import Counter
-from contextlib import redirect_stdout
+from contextlib import nullcontext, redirect_stdout
 from statistics import fmean
 
 import torch
 
 from benchmarks.harness import Report
 from tests.histories.history import Entry
+from tests.histories.mutations import discarded_downloads
 from tests.histories.timeline import format_history
 from tests.histories.week.invariants import MIN_KEPT, Result, judge
 from tests.histories.week.scale import ROUNDS_PER_HOUR
@@ -98,6 +99,7 @@ def main() -> None:
     parser.add_argument("--rounds-per-hour", type=int, default=ROUNDS_PER_HOUR, help="gpt-720m has 30")
     parser.add_argument("--verbose", action="store_true", help="also show every exchange and checkpoint")
     parser.add_argument("--json", action="store_true", help="print the summary as JSON, and all else on standard error")
+    parser.add_argument("--discard", action="store_true", help="let returning peers discard 90%% of each download")
     options = parser.parse_args()
     torch.set_num_threads(1)
     results: dict[Week, Result] = {}
@@ -105,7 +107,8 @@ def main() -> None:
         for seed in options.seeds or [options.seed]:
             began_s = time.process_time()
             week = generate(seed, options.rounds_per_hour)
-            seen = run_week(week)
+            with discarded_downloads() if options.discard else nullcontext():
+                seen = run_week(week)
             results[week] = judge(seen)
             if not options.seeds:
                 print_timeline(seen, options.verbose)

@@ -6,8 +6,9 @@ from collections import Counter
 
 import pytest
 
+from tests.histories.mutations import discarded_downloads
 from tests.histories.week.invariants import INVARIANTS, MIN_KEPT, judge
-from tests.histories.week.schedule import HABITS, Departure, Session, Volunteer, Week, generate
+from tests.histories.week.schedule import HABITS, Cut, Departure, Session, Volunteer, Week, generate
 from tests.histories.week.world import run_week
 
 MIN_CASES = {
@@ -51,6 +52,29 @@ def test_an_auxiliary_peer_has_a_model_as_good_as_that_of_a_lone_member() -> Non
     pairs = [each.online for each in seen.samples[30:] if len(each.online) == 2]
     assert len(pairs) > 30
     assert max(auxiliary.loss / member.loss for member, auxiliary in pairs) < 1.01
+
+
+@pytest.mark.slow
+def test_a_week_fails_if_returning_peers_discard_most_of_each_download() -> None:
+    early = Volunteer((Session(0, 10), Session(70)))
+    late = Volunteer((Session(0, 68),), steps_per_round=6)
+    week = Week((early, late), rounds=76, has_auxiliary=True)
+    assert not judge(run_week(week)).violations
+    with discarded_downloads():
+        violated = {each.invariant for each in judge(run_week(week)).violations}
+    assert violated >= {"counts_match_the_weights", "final_loss_is_near_the_ideal"}
+
+
+@pytest.mark.slow
+def test_a_peer_that_sees_the_dht_but_cannot_exchange_is_not_credited_with_the_work_of_the_others() -> None:
+    fast = Volunteer((Session(0, 65, "pause"), Session(80, 110.5)), steps_per_round=6)
+    slow = Volunteer((Session(0, 110.5),), cuts=(Cut(15, 78, "no-streams"),))
+    seen = run_week(Week((fast,) * 4 + (slow,), 1000, has_auxiliary=True))
+    evening = seen.samples[58].online[0].work
+    assert seen.samples[76].online[0].work.count_missing(evening) > evening.total / 2
+    assert max(each.work.count_missing(evening) for each in seen.samples[109].online) <= 0.05 * evening.total
+    assert [each.life.peer for each in seen.alarms if each.record["what"] == "model-replaced"] == [4]
+    assert not judge(seen).violations
 
 
 @pytest.mark.parametrize(
