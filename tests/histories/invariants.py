@@ -191,7 +191,7 @@ def checkpoints_are_used(history: History) -> Iterator[Case]:
 def optimizer_states_are_restored(history: History) -> Iterator[Case]:
     """A peer that has saved on its way out resumes with the same momentum."""
     for before, life in _restarts(history):
-        is_resumed = life.logged("start", how="resumed") and not life.logged("state-decision")
+        is_resumed = life.momentum and life.logged("start", how="resumed") and not life.logged("state-decision")
         if is_resumed and before.logged("stop", saved=True) and len(before.momentum) == 2 and before.momentum[1]:
             yield None if life.momentum[0] == before.momentum[1] else f"{life.name} has lost its momentum"
 

@@ -8,7 +8,7 @@ here reads a count, a round or a record. Unlike the tracers of a week, these do 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Mapping
 
 import numpy as np
 import torch
@@ -28,6 +28,7 @@ class ShadowTracers:
 
     def __init__(self, plan: Plan) -> None:
         sweep_s = plan.round_s * plan.task.tensors / plan.run.exchange.per_round
+        sweep_s = max(sweep_s, *(each.step_s for each in plan.peers))  # Deltas are applied only between steps.
         self._ledger = Ledger([each.batch for each in plan.peers], [each.step_s for each in plan.peers], sweep_s)
         self._names = [f"w{index}" for index in range(plan.task.tensors)]
         self._tracers = defaultdict[Life, Tracers](lambda: np.zeros((len(self._names), 0)))
@@ -41,14 +42,15 @@ class ShadowTracers:
         self._tracers[life] = self._pad(self._tracers[life])
         self._tracers[life][:, number] = 1.0
 
-    def compute_delta(
-        self, exchange_id: object, delta: object, life: Life, partner: Life, names: Iterable[str]
-    ) -> None:
-        """Record the difference in some tensors that two peers had when the first of them completed an exchange."""
+    def compute_delta(self, exchange_id: object, delta: object, life: Life, partner: Life) -> None:
+        """Record the difference that two peers had when the first of them completed an exchange."""
         before = self._exchanges.setdefault(exchange_id, {each: self._tracers[each] for each in (life, partner)})
         theirs = next(tracers for each, tracers in before.items() if each.peer != life.peer)
-        is_exchanged = np.isin(self._names, list(names))[:, None]
-        self._deltas[delta] = is_exchanged * (self._pad(theirs) - self._pad(before[life]))
+        self._deltas[delta] = self._pad(theirs) - self._pad(before[life])
+
+    def scale_delta(self, delta: object, factors: Mapping[str, float]) -> None:
+        """Restrict a delta to the tensors that were exchanged, and apply the factors by which they were clipped."""
+        self._deltas[delta] *= np.array([[factors.get(name, 0.0)] for name in self._names])
 
     def add_delta(self, life: Life, delta: object, factor: float) -> None:
         """Move a model's tracers toward those of its partner."""

@@ -9,7 +9,7 @@ import math
 import os
 import shutil
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import count
@@ -21,6 +21,7 @@ import torch
 
 import peer
 from peer.auxiliary import mix
+from peer.averaging.delta import Delta
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.exchange import Exchange
 from peer.errors import PeerError, ProtocolError, Unreachable
@@ -355,9 +356,7 @@ class Process(_SkewedProcess):
         """Record that an exchange has produced a delta."""
         if self.shadow:
             partner = next(each for each in self.machine.world.machines if each.peer_id == exchange.partner).lives[-1]
-            self.shadow.compute_delta(
-                exchange.exchange_id, exchange.delta, self.life, partner, exchange.delta.layout.sizes
-            )
+            self.shadow.compute_delta(exchange.exchange_id, exchange.delta, self.life, partner)
 
     def trace_delta(self, delta: object, factor: float, weights: Model) -> None:
         """Record that a delta has been applied."""
@@ -534,6 +533,7 @@ class _TimelineHandler(logging.Handler):
 def _observe_weights() -> Iterator[None]:
     """Tell each process when the library changes its weights."""
     real_add = DeltaQueue.add
+    real_scale = Delta.scale_
     real_add_delta = Replica.add_delta
     real_load_state = Replica.load_state
     real_measure = Validator.measure_privately
@@ -547,8 +547,13 @@ def _observe_weights() -> Iterator[None]:
         current().trace_exchange(exchange)
         return real_add(queue, exchange)
 
-    def add_delta(replica: Replica, delta: Any, factor: float, *args: Any) -> None:
-        real_add_delta(replica, delta, factor, *args)
+    def scale(delta: Delta, factors: Mapping[str, float]) -> None:
+        real_scale(delta, factors)
+        if shadow := current().shadow:
+            shadow.scale_delta(delta, factors)
+
+    def add_delta(replica: Replica, delta: Any, factor: float) -> None:
+        real_add_delta(replica, delta, factor)
         current().trace_delta(delta, factor, replica.state.weights)
 
     def load_state(replica: Replica, state: Any) -> None:
@@ -566,6 +571,7 @@ def _observe_weights() -> Iterator[None]:
 
     with (
         patch.object(DeltaQueue, "add", add),
+        patch.object(Delta, "scale_", scale),
         patch.multiple(Replica, add_delta=add_delta, load_state=load_state),
         patch.object(Validator, "measure_privately", measure_privately),
     ):

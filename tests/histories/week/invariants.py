@@ -26,6 +26,9 @@ from tests.histories.work import Work
 RECENT_ROUNDS = 2 * ExchangeConfig.max_lag
 """A model's steps are recent for this many rounds of training: `max_lag`, and as much again to reach a partner."""
 
+FORK_ROUNDS = ExchangeConfig.max_lag + 4 * SWEEP_ROUNDS + 1
+"""A model that is ahead by the work of fewer rounds, of which the last may be incomplete, can still be averaged."""
+
 MIN_EFFICIENCY = 1 / 2
 """The final model is as good as that of an ideal swarm after this fraction of its training."""
 
@@ -142,12 +145,12 @@ def alarms_are_true(seen: Observations) -> Iterator[Case]:
 
 
 def offline_models_are_announced(seen: Observations) -> Iterator[Case]:
-    """A peer that returns while a further model is offline is told so within a minute."""
+    """A peer that returns while a model that is too far ahead for averaging is offline is told so within a minute."""
     for life, sample in seen.returns:
         reachable = max((each.work.total for each in sample.online), default=0)
         has_model = any(each.life is life and each.work.total and each.cut_s < each.since_s for each in sample.online)
         published = [each for each in sample.offline if each.cut_s < each.since_s]
-        if has_model and (further := [each for each in published if _settled(each) > reachable]):
+        if has_model and (further := [each for each in published if _settled(each, FORK_ROUNDS) > reachable]):
             alarms = life.logged("alarm", what="further-model-offline")
             is_told = [record["on"] for time_s, record in alarms if time_s <= sample.time_s][-1:] == [True]
             yield None if is_told else f"{_when(sample)} {life.name} is not told of the model of {further[0].life.name}"
@@ -262,8 +265,8 @@ def _own(alarm: RaisedAlarm) -> Reading:
 
 
 @lru_cache(maxsize=1024)
-def _settled(reading: Reading) -> int:
-    return reading.work.total - reading.work.count_recent(RECENT_ROUNDS)
+def _settled(reading: Reading, rounds: float = RECENT_ROUNDS) -> int:
+    return reading.work.total - reading.work.count_recent(rounds)
 
 
 @lru_cache(maxsize=64)
