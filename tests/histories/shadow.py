@@ -8,7 +8,7 @@ here reads a count, a round or a record. Unlike the tracers of a week, these do 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import numpy as np
 import torch
@@ -32,6 +32,7 @@ class ShadowTracers:
         self._ledger = Ledger([each.batch for each in plan.peers], [each.step_s for each in plan.peers], sweep_s)
         self._names = [f"w{index}" for index in range(plan.task.tensors)]
         self._tracers = defaultdict[Life, Tracers](lambda: np.zeros((len(self._names), 0)))
+        self._read: dict[Life, Tracers] = {}
         self._exchanges: dict[object, dict[Life, Tracers]] = {}
         self._deltas: dict[object, Tracers] = {}
         self._held: list[tuple[torch.Tensor, Tracers]] = []
@@ -42,9 +43,17 @@ class ShadowTracers:
         self._tracers[life] = self._pad(self._tracers[life])
         self._tracers[life][:, number] = 1.0
 
+    def read(self, life: Life, names: Collection[str]) -> None:
+        """Record that an exchange has read some tensors of a model."""
+        own = self._pad(self._tracers[life])
+        is_read = np.array([[name in names] for name in self._names])
+        self._read[life] = np.where(is_read, own, self._pad(self._read.get(life, own)))
+
     def compute_delta(self, exchange_id: object, delta: object, life: Life, partner: Life) -> None:
-        """Record the difference that two peers had when the first of them completed an exchange."""
-        before = self._exchanges.setdefault(exchange_id, {each: self._tracers[each] for each in (life, partner)})
+        """Record the difference between the tensors that two peers have read for an exchange."""
+        before = self._exchanges.setdefault(
+            exchange_id, {each: self._read.get(each, self._tracers[each]) for each in (life, partner)}
+        )
         theirs = next(tracers for each, tracers in before.items() if each.peer != life.peer)
         self._deltas[delta] = self._pad(theirs) - self._pad(before[life])
 

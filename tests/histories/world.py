@@ -9,7 +9,7 @@ import math
 import os
 import shutil
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import count
@@ -21,7 +21,7 @@ import torch
 
 import peer
 from peer.auxiliary import mix
-from peer.averaging.delta import Delta
+from peer.averaging.delta import Batch, Delta
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.exchange import Exchange
 from peer.errors import PeerError, ProtocolError, Unreachable
@@ -532,16 +532,21 @@ class _TimelineHandler(logging.Handler):
 @contextmanager
 def _observe_weights() -> Iterator[None]:
     """Tell each process when the library changes its weights."""
+    real_gather = Batch.gather
     real_add = DeltaQueue.add
     real_scale = Delta.scale_
     real_add_delta = Replica.add_delta
-    real_load_state = Replica.load_state
     real_measure = Validator.measure_privately
 
     def current() -> Process:
         process = runtime.current()
         assert isinstance(process, Process)
         return process
+
+    def gather(batch: Batch, tensors: Model) -> torch.Tensor:
+        if shadow := current().shadow:
+            shadow.read(current().life, {piece.name for piece in batch.pieces})
+        return real_gather(batch, tensors)
 
     def add(queue: DeltaQueue, exchange: Exchange) -> Any:
         current().trace_exchange(exchange)
@@ -556,10 +561,13 @@ def _observe_weights() -> Iterator[None]:
         real_add_delta(replica, delta, factor)
         current().trace_delta(delta, factor, replica.state.weights)
 
-    def load_state(replica: Replica, state: Any) -> None:
-        before = current().copy_model()
-        real_load_state(replica, state)
-        current().trace_load(before, replica.state.weights)
+    def observe_load(real_load: Callable[..., None]) -> Callable[..., None]:
+        def load(replica: Replica, *args: Any) -> None:
+            before = current().copy_model()
+            real_load(replica, *args)
+            current().trace_load(before, replica.state.weights)
+
+        return load
 
     def measure_privately(*args: Any) -> float | None:
         process = current()
@@ -572,7 +580,10 @@ def _observe_weights() -> Iterator[None]:
     with (
         patch.object(DeltaQueue, "add", add),
         patch.object(Delta, "scale_", scale),
-        patch.multiple(Replica, add_delta=add_delta, load_state=load_state),
+        patch.object(Batch, "gather", gather),
+        patch.object(Replica, "add_delta", add_delta),
+        patch.object(Replica, "load_state", observe_load(Replica.load_state)),
+        patch.object(Replica, "restore_weights", observe_load(Replica.restore_weights)),
         patch.object(Validator, "measure_privately", measure_privately),
     ):
         yield
