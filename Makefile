@@ -3,7 +3,7 @@
 # make test      check formatting, lint and types, and run the fast tests
 # make test-all  also run the slow tests: real processes, containers, the README and the tutorial
 # make site      build the documentation into build/site, and check its links
-# make docs      regenerate docs/cli.md, the tables and charts of results, and the quotes of the repository's address
+# make docs      regenerate docs/cli.md, and the tables and charts of results
 # make wire      regenerate peer/net/wire/ from proto/
 # make lock      regenerate the hashed requirements of the container image
 # make clean     remove .venv and all build output
@@ -83,7 +83,6 @@ site: $(VENV)/installed-dev
 	PATH="$(abspath $(BIN)):$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs build --strict
 
 docs: $(VENV)/installed-dev
-	$(BIN)/python docs/address.py
 	$(BIN)/python -m docs.figures
 	$(BIN)/python docs/cli.py > docs/cli.md
 

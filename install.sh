@@ -3,10 +3,6 @@
 # It needs no root privileges, and changes nothing outside ~/.local except for adding ~/.local/bin to the PATH.
 set -eu
 
-# `make docs` writes these two lines.
-repository=https://git.example/peerloom
-ref=v0.7.0
-
 uv_version=0.14.0
 python_version=3.11
 other_pythons='>=3.11,<3.15'
@@ -27,7 +23,7 @@ Usage: sh install.sh [auxiliary | bootstrap] [--torch BUILD] [--python PYTHON]
   --torch BUILD    The build of PyTorch: cu130, cu129, cu126, rocm7.2 or cpu.  [default: the one for the GPU]
   --python PYTHON  The version or the path of a Python from 3.11 to 3.14.  [default: $python_version]
 
-In a copy of the source code, this script installs that copy. To uninstall: rm -r '$folder' '$bin/peer'
+This script installs the source code that it is part of. To uninstall: rm -r '$folder' '$bin/peer'
 END
 }
 
@@ -71,17 +67,11 @@ check_system() {
     fi
 }
 
-find_source() {
+copy_source() {
     source=$(dirname "$0")
-    if [ "$(basename "$0")" = install.sh ] && [ -f "$source/peer/system/torch_builds.py" ]; then
-        # setuptools builds in place, and would also install the files of an earlier build.
-        (cd "$source" && tar -c pyproject.toml constraints.txt README.md LICENSE peer cli) | tar -x -C "$scratch/source"
-    else
-        say "downloading $ref from $repository"
-        curl -LsSf -o "$scratch/source.tar.gz" "$repository/archive/$ref.tar.gz" ||
-            fail "cannot download the source code; check the connection, and try again"
-        tar -xz -f "$scratch/source.tar.gz" -C "$scratch/source" --strip-components 1
-    fi
+    [ -f "$source/peer/system/torch_builds.py" ] || fail "run this script in a complete copy of the source code"
+    # setuptools builds in place, and would also install the files of an earlier build.
+    (cd "$source" && tar -c pyproject.toml constraints.txt README.md LICENSE peer cli) | tar -x -C "$scratch/source"
 }
 
 # peerloom has its own copy of uv, since one that the user has installed may be too old.
@@ -157,7 +147,6 @@ explain_next_step() {
     esac
 }
 
-# Nothing runs before the last line, so an incomplete download of this script has no effect.
 main() {
     parse_arguments "$@"
     check_system
@@ -168,7 +157,7 @@ main() {
     trap 'exit 130' HUP INT TERM
     export UV_TOOL_DIR="$folder/tools" UV_TOOL_BIN_DIR="$bin" UV_PYTHON_INSTALL_DIR="$folder/python"
     export UV_CACHE_DIR="$folder/cache" TMPDIR="$scratch"
-    find_source
+    copy_source
     find_uv
     find_python
     choose_build

@@ -14,7 +14,6 @@ from safetensors.torch import load_file
 import peer
 from peer.lm.manifest import Manifest
 from peer.system import event_log
-from peer.system.installation import installer_command
 from tests.support.memory_swarm import CORPUS
 from tests.support.process_swarm import tiny_config
 from tests.support.shell import Shell, Step, steps
@@ -92,9 +91,9 @@ def test_every_command_of_the_runbook_has_its_effect(tmp_path: Path) -> None:
 
 @pytest.mark.realtime
 def test_every_command_of_the_readme_and_the_package_example_work(tmp_path: Path) -> None:
-    readme = (ROOT / "README.md").read_text()
+    # CI runs the targets of make, and test_install_script.py runs the installer.
+    readme = re.sub(r"(?m)^\$ (make|sh install\.sh) .*\n", "", (ROOT / "README.md").read_text())
     stand_ins = {
-        f"$ {installer_command()}": "",  # see test_install.py
         "$ peer doctor": "$ peer doctor --model gpt-nano",
         "$ peer swarm": "$ peer swarm --peers 1 --rounds 1",
         "gpt-125m": "gpt-nano",

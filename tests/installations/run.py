@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import re
 import shutil
 import subprocess
 import tempfile
@@ -72,7 +71,8 @@ def install_as_notebook(environment: Environment, wheel: Path, preinstalled: Pat
         for cell in json.loads(notebook.read_text())["cells"]
         if "install" in cell["metadata"].get("tags", ())
     }
-    (environment.folder / "install.ipy").write_text(re.sub(r"\S*https://\S+", str(wheel), cell))
+    shutil.copy(wheel, environment.folder)  # as the user uploads it
+    (environment.folder / "install.ipy").write_text(cell)
     environment.run(environment.python, "-m", "IPython", "install.ipy")
     after = environment.versions()
     if "peerloom" not in after:

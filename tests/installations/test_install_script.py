@@ -1,4 +1,4 @@
-"""install.sh, piped into `sh` as the README does, from a repository in a local folder."""
+"""install.sh, run as the README does, for a user with an empty home."""
 
 from __future__ import annotations
 
@@ -7,14 +7,11 @@ import re
 import shlex
 import subprocess
 import sys
-import tarfile
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from peer import __version__
-from peer.system.installation import REPOSITORY, git_ref
 from tests.support.markdown import ROOT
 from tests.support.process_swarm import Processes, ProcessSwarm
 from tests.support.second_device import machines
@@ -33,16 +30,11 @@ esac
 
 
 def install(home: Path, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    archive = home / "repository/archive" / f"{git_ref(__version__)}.tar.gz"
-    archive.parent.mkdir(parents=True, exist_ok=True)
-    with tarfile.open(archive, "w:gz", compresslevel=1) as tar:
-        for name in ("pyproject.toml", "constraints.txt", "README.md", "LICENSE", "peer", "cli"):
-            tar.add(ROOT / name, f"peerloom/{name}", filter=lambda each: None if "__pycache__" in each.name else each)
+    home.mkdir(exist_ok=True)
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(("XDG_", "PYTHON", "UV_"))}
     return subprocess.run(
-        ["sh", "-s", "--", *arguments],
-        input=SCRIPT.replace(REPOSITORY, (home / "repository").as_uri()),
-        cwd=home,
+        ["sh", "install.sh", *arguments],
+        cwd=ROOT,
         env=inherited | {"HOME": str(home)} | environment,
         capture_output=True,
         text=True,
@@ -93,7 +85,7 @@ def test_a_bootstrap_node_is_installed_from_pypi_in_under_300_mb_and_serves_a_sw
 
     assert "bootstrap" in peer("--help").stdout
     refused = peer("join")
-    assert refused.returncode == 1 and "install.sh | sh" in refused.stderr and "Traceback" not in refused.stderr
+    assert refused.returncode == 1 and "sh install.sh" in refused.stderr and "Traceback" not in refused.stderr
 
     processes.command = [home / ".local/bin/peer"]
     processes.start("light", "bootstrap", "--port", "0", "--listen", "127.0.0.1", "--home", home / "node")

@@ -46,7 +46,7 @@ def assert_names_both(message: object, other: Version, advice: str) -> None:
 
 def command_for(version: Version) -> str:
     command = Installation.detect().release_command(version.release)
-    assert f"v{version.release}" in command
+    assert version.release in command
     return command
 
 
