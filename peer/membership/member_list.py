@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -256,8 +257,8 @@ class MemberList:
             records = await self.network.members(self.run_id, everyone, () if everyone else self._voter_ids)
         self._update_credits([self._own, *self._add(records)])
         known = [each for each in self._sample.records(self.now()) if each.version.is_compatible]
-        admitted = [each for each in known if self._may_vote(each.peer_id)]
-        quorum = self.quorum.without(lambda peer_id, _: not self._may_vote(peer_id))
+        admitted = [each for each in known if self.may_vote(each.peer_id)]
+        quorum = self.quorum.without(lambda peer_id, _: not self.may_vote(peer_id))
         self.quorum = quorum.observe(admitted, self.now(), self.count + 1, is_complete)
         await self._count_absence()
         for listener in self.listeners:
@@ -375,12 +376,16 @@ class MemberList:
         """Return a refusal if the access list excludes the peer, or None if the peer is admitted."""
         return self.amendments.check(peer_id)
 
-    def is_possible(self, summary: StateSummary) -> bool:
-        """Return whether the time since the run's signed start allows the round and the token count of a summary."""
+    def is_possible(self, summary: StateSummary, written_s: float = math.inf) -> bool:
+        """Return whether the time from the run's signed start until a summary was written allows its progress."""
         if not (start_s := self._run.start_s(self.amendment)):
             return True
         needed_s = self._run.min_seconds(self.amendment, summary.round, summary.tokens)
-        return needed_s <= max(0.0, self.now() - start_s) + CLOCK_SLACK_S
+        return needed_s <= max(0.0, min(written_s, self.now()) - start_s) + CLOCK_SLACK_S
+
+    def may_vote(self, peer_id: str) -> bool:
+        """Return whether a peer is admitted, and is not an auxiliary peer."""
+        return self.check_access(peer_id) is None and not self.is_auxiliary(peer_id)
 
     async def refresh_amendment(self) -> bool:
         """Fetch the amendment from other peers and return whether it changed."""
@@ -398,9 +403,6 @@ class MemberList:
         if counts := [each.tokens for each in summaries if each.weights == "trained" and each.tokens]:
             names = {key: name for key, name in self.amendment.access.members.items() if not self.is_auxiliary(key)}
             self.credits = update_credits(self.credits, names, records, median_low(counts))
-
-    def _may_vote(self, peer_id: str) -> bool:
-        return self.check_access(peer_id) is None and not self.is_auxiliary(peer_id)
 
     def _is_member(self, record: Member) -> bool:
         return self._has_ticket(record.peer_id, record.ticket) and self.check_access(record.peer_id) is None

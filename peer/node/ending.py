@@ -12,6 +12,7 @@ import logging
 import math
 from collections.abc import Callable
 from statistics import median_high, median_low
+from typing import Any
 
 from peer.averaging.averager import Averager
 from peer.membership.member_list import MemberList
@@ -22,7 +23,7 @@ from peer.net.records.member import Member
 from peer.net.records.summary import MAX_ROUND, StateSummary
 from peer.node.convergence import Convergence
 from peer.node.final_check import FinalCheck
-from peer.node.verdict import TARGET_DISTANCE, Outcome, Verdict, has_agreed, judge
+from peer.node.verdict import TARGET_DISTANCE, Outcome, Verdict, has_agreed, judge, judge_latecomer
 from peer.replica.state import size_of
 from peer.replica.validator import Validator
 from peer.statesync.server import StateServer
@@ -46,8 +47,8 @@ REPORT_S = 60.0
 MIN_INTERVAL_S, MAX_INTERVAL_S = 0.5, 10.0
 """Bounds on the time between two measurements, which is otherwise a quarter of a round."""
 
-QUORUM_KEY = "peer.quorum"
-"""Key of the quorum in `State.extra`."""
+QUORUM_KEY, FINAL_MODEL_KEY, SUCCESS_KEY = "peer.quorum", "peer.final_model", "peer.success"
+"""Keys in `State.extra` of the quorum, of the other members' successes, and of the explanation of this peer's."""
 
 logger = logging.getLogger(__name__)
 
@@ -89,7 +90,8 @@ class Ending:
         self._reported_s = 0.0
         self._quorum = members.quorum  # It stops following the member list once it has confirmed the model.
         self._reached: dict[tuple[str, int], int] = {}  # the highest round of each partner in each generation
-        self._replica.state_hooks.append(lambda: {QUORUM_KEY: self._quorum.state_dict()})
+        self._success = ""  # the detail of the verdict with which this peer has succeeded
+        self._replica.state_hooks.append(self._state_dict)
 
     @property
     def verdict(self) -> Verdict:
@@ -101,7 +103,9 @@ class Ending:
         if status.is_final and self._defect:
             return Verdict(Outcome.DEGRADED, f"the final model is degraded: {self._defect}")
         if status.is_final and self._checked:
-            return self._judge()
+            verdict = self._judge()
+            if self._replica.summary.has_succeeded or not verdict.is_one_model:
+                return verdict
         if status.is_done:
             detail = "this peer left before the final averaging was complete, so its model may differ from that of the "
             outcome = Outcome.UNCONFIRMED if status.has_run_ended else Outcome.UNFINISHED
@@ -110,31 +114,62 @@ class Ending:
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether other peers have confirmed this peer's model. Peers that appear later no longer change that."""
-        is_final = self._replica.status.is_final and not self._awaits_rollback
-        return is_final and bool(self._quorum.known) and self._judge().is_one_model
+        """Whether this peer's model is confirmed, so that peers that appear later no longer change it.
+
+        A peer that has succeeded alone may still follow others that have succeeded without knowing of it.
+        """
+        if not self._replica.status.is_final or self._awaits_rollback:
+            return False
+        if self._quorum.known:
+            return self._judge().is_one_model
+        own = self._replica.summary
+        others = [each.summary for each in self._members.live if each.summary.has_succeeded]
+        return self._has_ended_run and all(own.has_same_model(each, self._replica.status.origin) for each in others)
 
     async def restore(self) -> None:
         """Restore what the verdict depends on from the checkpoint that the replica has loaded, if there is one."""
         await self._replica.queue.run(self._validator.set_baseline)
         if saved := self._replica.state.extra.get(QUORUM_KEY):
             self._quorum = self._members.quorum = Quorum.from_state_dict(saved)
+        self._sync.final_model.load_state_dict(self._replica.state.extra.get(FINAL_MODEL_KEY, {}))
+        self._success = self._replica.state.extra.get(SUCCESS_KEY, "")
+        if self._success and self._is_at_end:
+            await self._replica.queue.run(lambda _: self._replica.finalize())
+            await self._replica.queue.run(lambda _: self._replica.record_success())
+        elif self._is_at_end:
+            await self._sync.final_model.look_up()
         await self.recognize_final_model(is_restored=True)
 
     def observe_members(self) -> None:
         """Update the quorum from the member list."""
         self._members.quorum = self._members.quorum.without(lambda _, summary: self._is_superseded(summary))
-        if not self.is_confirmed:
+        if not (self.is_confirmed or self._has_ended_run):
             self._quorum = self._members.quorum
 
     async def recognize_final_model(self, is_restored: bool = False) -> None:
         """Make the weights final if they are those of a finished run that the quorum has already confirmed."""
         replica = self._replica
-        if replica.status.has_run_ended and replica.status.weights == "trained" and not self._awaits_rollback:
+        if self._is_at_end:
             await replica.queue.run(lambda _: replica.measure_fingerprint())
             if replica.summary.fingerprint and self._judge().is_one_model:
                 await replica.queue.run(lambda _: replica.finalize())
                 await self._check_model(is_restored)
+                await self.declare_success()
+
+    async def declare_success(self) -> None:
+        """Succeed if the final model is confirmed and checked, unless the public node knows of an earlier one."""
+        replica = self._replica
+        checked = self._checked
+
+        def is_due() -> bool:
+            own = replica.summary
+            return own.is_final and own.fingerprint == checked and not (own.has_succeeded or self._defect)
+
+        if is_due() and not self._awaits_rollback and self._judge().is_one_model:
+            await self._sync.final_model.look_up()
+            if is_due() and (verdict := self._judge()).is_one_model:
+                self._success = verdict.detail
+                await replica.queue.run(lambda _: replica.record_success() if is_due() else None)
 
     async def run(self) -> None:
         """Run the final averaging, and log the verdict.
@@ -228,6 +263,7 @@ class Ending:
         while replica.status.is_final:
             await self._compare_records()
             await self._check_model()
+            await self.declare_success()
             training = [each for each in self._find_partners() if not each.summary.is_done]
             if not self.is_confirmed and self._record_progress(training, MAX_ROUND):
                 await replica.queue.run(lambda _: replica.reopen())  # A partner has returned just too late.
@@ -269,8 +305,21 @@ class Ending:
             log_progress("round", f"{position}: waiting for the other peers to finish")
 
     def _judge(self) -> Verdict:
+        if self._has_ended_run:
+            return Verdict(Outcome.ONE_MODEL, self._success)
         names = self._members.amendment.access.invited
-        return judge(self._quorum, self._replica.summary, self._replica.status.origin, names)
+        own = self._replica.summary
+        origin = self._replica.status.origin
+        if finishers := self._sync.final_model.find_finishers(own, origin):
+            return judge_latecomer(finishers, own, origin, names)
+        return judge(self._quorum, own, origin, names)
+
+    def _state_dict(self) -> dict[str, Any]:
+        return {
+            QUORUM_KEY: self._quorum.state_dict(),
+            FINAL_MODEL_KEY: self._sync.final_model.state_dict(),
+            SUCCESS_KEY: self._success if self._has_ended_run else "",
+        }
 
     def _describe(self, convergence: Convergence, partners: list[Member], left_s: float) -> str:
         """Return what the final averaging is waiting for, given the time until its deadline."""
@@ -327,6 +376,16 @@ class Ending:
     @property
     def _interval_s(self) -> float:
         return min(max(self._replica.status.round_s / 4, MIN_INTERVAL_S), MAX_INTERVAL_S)
+
+    @property
+    def _is_at_end(self) -> bool:
+        status = self._replica.status
+        return status.has_run_ended and status.weights == "trained" and not self._awaits_rollback
+
+    @property
+    def _has_ended_run(self) -> bool:
+        """Whether this peer's success binds those who have missed it, so that it cannot be taken back."""
+        return self._is_at_end and self._replica.summary.has_succeeded and not self._replica.is_auxiliary
 
     @property
     def _awaits_rollback(self) -> bool:

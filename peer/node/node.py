@@ -247,7 +247,12 @@ class Node:
         """Be a member of the swarm until the peer has finished or has to pause, and return whether it has finished."""
         parts = self._parts
         membership = self.members.run(self._find_position, lambda: parts.claims)
-        services = parts.averager.run(), parts.state_server.run(), parts.offline_alarm.run()
+        services = (
+            parts.averager.run(),
+            parts.state_server.run(),
+            parts.offline_alarm.run(),
+            parts.sync.final_model.run(),
+        )
         try:
             async with background(membership, *services, self._follow_swarm()):
                 try:
@@ -486,6 +491,7 @@ class Node:
                 queue.send("start", partial(parts.replica.clock.record_start, self.members.now()))
                 parts.averager.matchmaker.retry_partners()
                 await parts.ending.recognize_final_model()
+            await parts.ending.declare_success()  # Votes also arrive while this peer is serving.
 
     async def _check_start(self) -> None:
         """Make sure that the signed start allows the progress of the organizer's peer, and of those just ahead."""

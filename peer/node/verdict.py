@@ -1,7 +1,8 @@
 """Decides whether a peer has ended on the model of its swarm.
 
 Each member votes with the fingerprint of its final weights, which no longer change. A model is confirmed if a majority
-of the peer's quorum holds it, and the peer is not cut off (see `peer.membership.quorum`).
+of the peer's quorum holds it, and the peer is not cut off (see `peer.membership.quorum`). If the run has ended in
+the peer's absence, only the model on which it has ended is confirmed (see `peer.membership.final_model`).
 """
 
 from __future__ import annotations
@@ -100,6 +101,21 @@ def judge(quorum: Quorum, own: StateSummary, origin: Projection, names: Mapping[
     if absent := [*quorum.select(Presence.MISSING), *quorum.absent]:
         detail += f"; absent: {_name(absent, names)}. They get this model only from a peer that serves it (--serve)"
     return Verdict(Outcome.ONE_MODEL, detail)
+
+
+def judge_latecomer(
+    finishers: Mapping[str, StateSummary], own: StateSummary, origin: Projection, names: Mapping[str, str]
+) -> Verdict:
+    """Return the verdict on the model of a peer in whose absence `finishers` have succeeded. See `judge`."""
+    who = _name(finishers, names)
+    if any(own.has_same_model(each, origin) for each in finishers.values()):
+        return Verdict(Outcome.ONE_MODEL, f"the peers ended on one model, that of {who}")
+    detail = (
+        f"{who} already finished this run on another model. To get it, ask one of them to start their peer with "
+        "--serve (in Python, serve=True), and then run the same command again. If that model is lost or worse, this "
+        "peer's can still be exported, and an organizer can extend the run or block those peers"
+    )
+    return Verdict(Outcome.UNCONFIRMED, detail)
 
 
 def _explain(

@@ -145,6 +145,7 @@ class Replica:
         self.revision = 0
         self._last_allowed_round = 0
         self._is_final = False
+        self._has_succeeded = False
         self._fingerprint: Fingerprint | None = None
         self._rejected: tuple[str, ...] = ()
         self.sweep_s = math.inf
@@ -258,9 +259,15 @@ class Replica:
         self._is_final = self.clock.is_done
         self._notify()
 
+    def record_success(self) -> None:
+        """Set `StateSummary.has_succeeded` for as long as the weights are final."""
+        self._has_succeeded = self._is_final
+        self._notify()
+
     def reopen(self) -> None:
         """Let the weights change again, and forget their fingerprint."""
         self._is_final = False
+        self._has_succeeded = False
         self._fingerprint = None
         self._notify()
 
@@ -442,6 +449,7 @@ class Replica:
             work_weight=self.work_weight,
             is_done=self.clock.is_done,
             is_final=self._is_final,
+            has_succeeded=self._has_succeeded,
             fingerprint=self._fingerprint,
             start_s=state.start_s,
             rejected=self._rejected,

@@ -64,6 +64,7 @@ class SwarmView:
         now_s: Unix time.
         origin: See `peer.replica.state.State`.
         can_measure: Whether this peer can compute a loss.
+        finishers: The members that have ended the run in this peer's absence (`peer.membership.final_model`).
     """
 
     run: RunTerms
@@ -73,6 +74,7 @@ class SwarmView:
     now_s: float = 0.0
     origin: Projection = ()
     can_measure: bool = True
+    finishers: tuple[StateSummary, ...] = ()
 
     @property
     def generation(self) -> int:
@@ -257,6 +259,12 @@ def _find_final_group(view: SwarmView, members: Mapping[str, StateSummary]) -> G
     def is_final(other: StateSummary) -> bool:
         return other.is_final and (view.own.is_done or view.progress(other) >= 1)
 
+    def has_ended_run(other: StateSummary) -> bool:
+        return other.is_final and any(other.has_same_model(each, view.origin) for each in view.finishers)
+
+    # The vote on this model is over, so one holder is enough.
+    if view.own.is_done and (holders := [name for name, each in members.items() if has_ended_run(each)]):
+        return _form_group(view, holders, Stage.FINAL)
     # An auxiliary peer that is not final has only not caught up yet.
     trainers = view.find_trainers(members)
     asked = {name: each for name, each in members.items() if is_final(each) or name in trainers}

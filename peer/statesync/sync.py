@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from peer.errors import ConfigError
 from peer.events import Skip, StateDecision
+from peer.membership.final_model import FinalModel
 from peer.membership.member_list import MemberList
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Member
@@ -69,6 +70,7 @@ class StateSync:
     """Replaces a peer's state with that of other peers, according to the rule in `peer.statesync.replacement`.
 
     Attributes:
+        final_model: Knows whether the run has ended in this peer's absence.
         is_busy: Whether `poll` is downloading or measuring a state.
         has_met_swarm: Whether a member has answered the last poll, and no model was left to download.
         obstacle: The reason if this peer has rejected a model or has had its own rejected, or else an empty string.
@@ -81,6 +83,7 @@ class StateSync:
         self._run = replacer.replica.run
         self._events = events
         self.fetcher = StateFetcher(members, self._replica, home, events, lambda donor: self._reject([donor]))
+        self.final_model = FinalModel(members, self._run)
         self.is_busy = False
         self.has_met_swarm = False
         self.obstacle = ""
@@ -279,7 +282,9 @@ class StateSync:
 
     def _view(self, voters: Sequence[Member]) -> SwarmView:
         others = {each.peer_id: each.summary for each in voters if self._is_possible(each)}
-        return replace(self._replacer.view, others=others, now_s=self._members.now())
+        view = self._replacer.view
+        finishers = tuple(self.final_model.find_finishers(view.own, view.origin).values())
+        return replace(view, others=others, now_s=self._members.now(), finishers=finishers)
 
     def _find_candidates(self, view: SwarmView) -> list[Group]:
         candidates = find_candidates(view)

@@ -54,6 +54,7 @@ class StateSummary:
         work_weight: See `Replica.work_weight`.
         is_done: See `ReplicaStatus.is_done`.
         is_final: Whether the peer has ended its final averaging, so that its weights no longer change.
+        has_succeeded: Whether the final weights have been confirmed, and are not degraded.
         fingerprint: The latest measurement of the model of a peer that is done.
         start_s: See `peer.replica.state.State`.
         rejected: Some holders of a model that claims more work, but that the peer has measured as worse.
@@ -68,6 +69,7 @@ class StateSummary:
     work_weight: float = MIN_WORK_WEIGHT
     is_done: bool = False
     is_final: bool = False
+    has_succeeded: bool = False
     fingerprint: Fingerprint | None = None
     start_s: float = 0.0
     rejected: tuple[str, ...] = ()
@@ -100,6 +102,7 @@ class StateSummary:
         message.work_weight = self.work_weight
         message.done = self.is_done
         message.final = self.is_final
+        message.succeeded = self.has_succeeded
         message.start_s = self.start_s
         message.rejected.extend(self.rejected)
         if self.fingerprint is not None:
@@ -138,6 +141,7 @@ class StateSummary:
             work_weight=bound_weight(message.work_weight),
             is_done=message.done,
             is_final=message.final and fingerprint is not None,
+            has_succeeded=message.succeeded and message.final and fingerprint is not None,
             fingerprint=fingerprint,
             start_s=message.start_s,
             rejected=tuple(each[:ID_PREFIX] for each in message.rejected[:MAX_REJECTED]),

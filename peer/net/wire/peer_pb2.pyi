@@ -171,7 +171,7 @@ class Outcome(_message.Message):
     def __init__(self, result: _Optional[_Union[Outcome.Result, str]] = ...) -> None: ...
 
 class Summary(_message.Message):
-    __slots__ = ("round", "generation", "untrained", "dataset", "loss", "loss_round", "tokens", "init_hash", "work_weight", "done", "final", "fingerprint", "start_s", "rejected")
+    __slots__ = ("round", "generation", "untrained", "dataset", "loss", "loss_round", "tokens", "init_hash", "work_weight", "done", "final", "succeeded", "fingerprint", "start_s", "rejected")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     UNTRAINED_FIELD_NUMBER: _ClassVar[int]
@@ -183,6 +183,7 @@ class Summary(_message.Message):
     WORK_WEIGHT_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     FINAL_FIELD_NUMBER: _ClassVar[int]
+    SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     START_S_FIELD_NUMBER: _ClassVar[int]
     REJECTED_FIELD_NUMBER: _ClassVar[int]
@@ -197,10 +198,11 @@ class Summary(_message.Message):
     work_weight: float
     done: bool
     final: bool
+    succeeded: bool
     fingerprint: Fingerprint
     start_s: float
     rejected: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, round: _Optional[int] = ..., generation: _Optional[int] = ..., untrained: bool = ..., dataset: _Optional[str] = ..., loss: _Optional[float] = ..., loss_round: _Optional[int] = ..., tokens: _Optional[int] = ..., init_hash: _Optional[str] = ..., work_weight: _Optional[float] = ..., done: bool = ..., final: bool = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., start_s: _Optional[float] = ..., rejected: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., generation: _Optional[int] = ..., untrained: bool = ..., dataset: _Optional[str] = ..., loss: _Optional[float] = ..., loss_round: _Optional[int] = ..., tokens: _Optional[int] = ..., init_hash: _Optional[str] = ..., work_weight: _Optional[float] = ..., done: bool = ..., final: bool = ..., succeeded: bool = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., start_s: _Optional[float] = ..., rejected: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Fingerprint(_message.Message):
     __slots__ = ("weights", "frozen")
