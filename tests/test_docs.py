@@ -97,6 +97,7 @@ DERIVED = {
     "validation": ["Summary.loss", "Summary.loss_round", "Summary.dataset"],
     "weights": ["Summary.untrained"],
     "is_done": ["Summary.done"],
+    "has_succeeded": ["Summary.succeeded"],
     "is_final": ["Summary.final"],
 }
 """The sources of those attributes of the record classes that are not named after a field of the protocol."""
