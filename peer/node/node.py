@@ -39,6 +39,7 @@ from peer.net.addresses import location_of
 from peer.net.base import Network, describe_isolation
 from peer.net.join_link import JoinLink
 from peer.net.link_scope import describe_scope, shareable
+from peer.net.records.liveness import is_fresh
 from peer.net.records.summary import Stage
 from peer.node.availability import Availability
 from peer.node.components import Components
@@ -74,6 +75,9 @@ BOOTSTRAP_TIMEOUT_S = 30.0
 
 LONG_SYNC_S = 10.0
 """Time after which a peer that is still catching up checks whether an even further model is offline."""
+
+LAST_LOOKUP_S = 1.0
+"""Time for which a peer that leaves looks for other holders of the model."""
 
 MIN_SUSPEND_S = 30.0
 """Shortest suspend after which a peer looks for the latest model before it trains on."""
@@ -320,7 +324,23 @@ class Node:
             await self._changed.wait_for(lambda: not self._parts.replica.status.is_final)
 
     async def _leave(self) -> None:
-        await asyncio.gather(self._save(), self.members.withdraw(self._parts.replica.summary))
+        await asyncio.gather(self._save(), self._withdraw())
+
+    async def _withdraw(self) -> None:
+        """Publish a tombstone, and tell the user if an unfinished model goes offline with this peer."""
+        members = self.members
+        own = self._parts.replica.summary
+        await members.withdraw(own)
+        if own.weights != "trained" or own.is_final or self._is_behind:
+            return
+        with suppress(TimeoutError, PeerError):  # The others may have left at the same time.
+            await asyncio.wait_for(members.refresh(), LAST_LOOKUP_S)
+        if not any(each.summary.weights == "trained" and is_fresh(each, members.now()) for each in members.live):
+            detail = "no other peer with this run's model is online, so nobody can join or catch up until one returns"
+            if self.run.organizer and not self._access.auxiliaries:
+                detail += ". To keep the model online, the organizer can add a server with: peer run appoint HOST"
+            has_had_company = members.quorum.known or members.quorum.absent
+            logger.log(logging.WARNING if has_had_company else logging.INFO, "%s", detail)
 
     async def _resume(self) -> None:
         """Replace non-finite weights, wait until the peer is available again, and catch up with the swarm."""
