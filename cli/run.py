@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import os
@@ -40,6 +41,9 @@ from .forecast import command as forecast
 from .help import CONTEXT, Command, examples, model_option, option, settings
 
 T = TypeVar("T")
+
+MAX_LR_INCREASE, MAX_USUAL_LR = 3.0, 0.1
+"""A new learning rate causes a warning above this multiple of the run's, or above this value if that is unknown."""
 
 logger = logging.getLogger("peer")
 
@@ -276,7 +280,7 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
         present = present_round(home, run, old, connected, strict=bool(finish_in))
         spent = present_tokens(home, present, connected)
-        new = replace(old, lr=lr or old.lr)
+        new = _with_lr(old, run, lr)
         if tokens:
             new = organizer.with_tokens(new, spent, tokens)
         if rounds:
@@ -320,7 +324,7 @@ def rollback(name: str, lr: float | None, finish_in: int | None, start_over: boo
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
         entry = checkpoint_list.select(home.path, name)
         donor = organizer.own_peer_id(home)
-        new = organizer.with_rollback(replace(old, lr=lr or old.lr), run, entry.round, entry.sha256, donor)
+        new = organizer.with_rollback(_with_lr(old, run, lr), run, entry.round, entry.sha256, donor)
         if finish_in:
             new = organizer.with_finish(new, run, entry.round, finish_in, entry.tokens)
         pin_checkpoint(home, run, entry.path)
@@ -357,6 +361,25 @@ def show(**flags: Any) -> None:
         name = f"  ({access.invited[peer_id]})" if peer_id in access.invited else ""
         click.echo(f"  {peer_id}  {rounds.get(peer_id, 'not connected')}{reason}{name}")
     require_compatible([member for member in found if store.check(member.peer_id) is None])
+
+
+def _with_lr(old: Amendment, run: Run, lr: float | None) -> Amendment:
+    """Return an amendment with a new peak learning rate if one is given, and warn if it is far above the run's."""
+    if lr is None:
+        return old
+    match json.loads(run.canonical()):
+        case {"task": {"inner": {"lr": float(original)}}} if original > 0:
+            is_high = lr > MAX_LR_INCREASE * original
+            comparison = f"{lr / original:,.0f} times the run's original {original:g}"
+        case _:  # Only the training script knows its rate.
+            is_high = lr > MAX_USUAL_LR
+            comparison = "unusually high"
+    if is_high:
+        logger.warning(
+            f"a peak learning rate of {lr:g} is {comparison}, so training may diverge. If that is a mistake, set "
+            "another --lr at once; if the loss has already risen, do so with: peer run rollback best --lr RATE"
+        )
+    return replace(old, lr=lr)
 
 
 def _check_ranges(rounds: int | None, lr: float | None, finish_in: int | None) -> None:

@@ -80,5 +80,6 @@ class DivergenceMonitor:
 def _advice(divergence: float) -> str:
     return (
         f"the peers' weights have diverged by {divergence:.0%}, so the swarm may train worse than one peer alone. "
-        "Check 'upload' and 'exchanges' in peer status, and raise the limit that it names"
+        "If the learning rate has been raised or the loss is rising, lower that rate (peer run amend --lr RATE). "
+        "Otherwise, check 'upload' and 'exchanges' in peer status, and raise the limit that it names"
     )

@@ -44,6 +44,7 @@ def test_the_alarm_starts_once_and_ends_once(partners: str) -> None:
     assert changes(monitor, 2 * ALARM_ON, partners) == [number == 4 for number in range(1, 9)]
     assert monitor.warning is not None
     assert f"diverged by {2 * ALARM_ON:.0%}" in monitor.warning and "peer status" in monitor.warning
+    assert monitor.warning.index("--lr") < monitor.warning.index("upload")
     assert changes(monitor, 0.01, partners).count(True) == 1
     assert monitor.warning is None
 

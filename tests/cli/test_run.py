@@ -32,6 +32,7 @@ from peer.run.organizer import resolve_peer_id
 from peer.system import files
 from peer.system.home import Home
 from tests.support.memory_swarm import CORPUS
+from tests.support.messages import collect_messages
 from tests.support.process_swarm import DEADLINE_S, run_peer
 
 NODE = "/ip4/203.0.113.5/tcp/7700/p2p/12D3KooWP9TBWwJ4zU7iGMT7ZwaFK8MoTgYqcCLtKdFumW6AfJ2Z"
@@ -271,6 +272,19 @@ def test_amendments_accumulate_and_an_extension_cancels_an_early_finish() -> Non
     assert "canceled" in run("amend", "--rounds", "30", "--run", "a.toml")
     amendment = stored().current
     assert (amendment.last_round(10), amendment.lr, amendment.access.blocked) == (30, 0.5, frozenset({BEN}))
+
+
+@pytest.mark.parametrize("arguments", [("amend",), ("rollback", "latest", "--run", "a.toml")])
+def test_a_learning_rate_far_above_the_original_one_causes_a_warning(arguments: tuple[str, ...]) -> None:
+    run("new", "a.toml", "--model", "gpt-nano")
+    manifest = Manifest.load(Path("a.toml"))
+    manifest.store(Home("home"))
+    save_checkpoint(4)
+    messages = collect_messages()
+    for factor, is_high in ((0.01, False), (2, False), (5, True), (500, True), (1, False)):
+        messages.clear()
+        run(*arguments, "--lr", str(factor * manifest.inner.lr))
+        assert any("may diverge" in each for each in messages) == is_high
 
 
 def test_a_rollback_keeps_its_checkpoint_and_later_changes_start_from_its_round() -> None:
