@@ -10,13 +10,14 @@ import os
 import shlex
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from peer import create_run
 from peer.errors import ConfigError
+from peer.events import Stop
 from peer.lm.daemon.config import Config, RunInputs, write_options
 from peer.lm.daemon.download import download_base, download_run
 from peer.lm.daemon.plan import report_model
@@ -28,9 +29,11 @@ from peer.lm.models import configs, hub
 from peer.lm.models.quantization import require_bitsandbytes
 from peer.lm.training.host_memory import check_gpu_fits, training_need
 from peer.monitoring.preparation import preparing
+from peer.monitoring.status import fold, open_log
 from peer.net.join_link import JoinLink
 from peer.replica.checkpoints import checkpoint_list
 from peer.system import toml
+from peer.system.event_log import read_recent
 from peer.system.home import Home
 
 logger = logging.getLogger(__name__)
@@ -89,6 +92,9 @@ def open_run(
         except ConfigError as error:
             # Keep the run if only its data is missing, so that the user can simply restart with --data.
             awaits_data = isinstance(error, MissingData) and config.init is None
+            if awaits_data and not has_started():  # `peer status` would otherwise advise the command that has failed.
+                with closing(open_log(home)) as events:
+                    events.write(Stop(fold(read_recent(home.events)).round, "error", str(error)))
             if not (has_started() or awaits_data or home.lost):
                 with suppress(OSError, ConfigError):
                     if is_new and config.link is None:

@@ -24,6 +24,8 @@ from peer.lm.daemon.run_data import MissingData, pin_files, select_data, with_va
 from peer.lm.export.model_folder import write_hf_folder
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
+from peer.monitoring.dashboard.overview import describe_activity
+from peer.monitoring.status import read_status
 from peer.net.identity import Identity
 from peer.run.organizer import organizer_key
 from peer.system.home import Home
@@ -78,6 +80,14 @@ def test_the_same_command_resumes_the_organizers_run_wherever_it_was_killed(unwr
     for arguments in ("--model gpt-nano --data code.txt", "", "--model gpt-nano"):
         assert start("ann", arguments)[1] == run
     assert organizer_key(Home("ann"), run)
+
+
+def test_the_status_advises_a_command_that_supplies_the_missing_data() -> None:
+    start("ann", "--run t.toml --data code.txt")
+    with pytest.raises(MissingData):
+        start("ben", "--run ann/run.toml")
+    advice = " ".join(describe_activity(read_status(Home("ben"))))
+    assert sources("ben", printed_options(advice)) == ("code.txt",) * 2
 
 
 def test_volunteer_is_told_which_data_to_supply_and_may_use_other_data(tmp_path: Path) -> None:
