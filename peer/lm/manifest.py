@@ -427,6 +427,15 @@ class Manifest(Run):
         """
         return replace(self, data=replace(self.data, corpus=tuple(corpus))).check()
 
+    def count_corpora(self, sources: Sequence[str] = ()) -> int:
+        """Return how many corpora make an epoch. Each of `peers` brings its own files, but all share a Hub dataset.
+
+        Args:
+            sources: The corpus of a new run, if it is not yet in `data`.
+        """
+        is_shared = any(each.dataset for each in source.parse(sources or self.data.corpus))
+        return 1 if is_shared else self.peers or 1
+
     def with_length(self, tokens: int | None, epochs: float | None, duration_s: float | None) -> Self:
         """Return a copy with new limits on the length of the run and a schedule that is rescaled to match."""
         if tokens and epochs:

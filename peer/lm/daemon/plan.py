@@ -65,7 +65,7 @@ def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo)
     total_time = f", after {duration(run.rounds * run.round_seconds)}" if run.round_seconds and not run.tokens else ""
     rows = {
         **describe_model(run),
-        "data": run.data.description + (f", about {quantity(corpus // (run.peers or 1))} tokens" if corpus else own),
+        "data": run.data.description + (f", about {quantity(corpus // run.count_corpora())} tokens" if corpus else own),
         "held out": trainer.reader.split,
         "unused": trainer.reader.problems,
         "length": amendment.describe_end(run.rounds, run.tokens) + ("" if amendment.rounds else total_time),
@@ -84,7 +84,7 @@ def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo)
             "more --epochs"
         )
     own_steps = (trainer.reader.tokens or 0) / (trainer.data.batch * trainer.data.sequence_length)
-    needed = round(own_steps * trainer.step_work * (run.peers or 1))
+    needed = round(own_steps * trainer.step_work * run.count_corpora())
     # The length of a run is planned from the organizer's data.
     if run.is_pretrained and budget and run.epochs and budget < min(1.0, run.epochs / 2) * needed:
         logger.warning(

@@ -149,16 +149,16 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
     if fit:
         run = _with_fitted_batch(run, sources, cache, fit_batch)
     if (config.peers or 1) > 1 and all(each.local for each in source.parse(sources)):
-        return _for_different_data(_with_length(config, _with_default_epochs(run), sources, cache))
+        return _for_different_data(_with_length(config, _with_default_epochs(run, sources), sources, cache))
     if run.exchange.equal_weights:  # An exported model brings the settings of the friends who have trained it.
         exchange = replace(run.exchange, non_iid=bool(run.lora), equal_weights=False, max_steps_per_sweep=None)
-        run = _with_default_epochs(replace(run, exchange=exchange))
+        run = _with_default_epochs(replace(run, exchange=exchange), sources)
     return _with_length(config, run, sources, cache)
 
 
-def _with_default_epochs(run: Manifest) -> Manifest:
+def _with_default_epochs(run: Manifest, sources: Sequence[str]) -> Manifest:
     """Return a run with more epochs for more peers, because averaging dilutes what only one of them has learned."""
-    epochs = (LORA_EPOCHS if run.lora else DEFAULT_EPOCHS) * math.sqrt(run.peers or 1)
+    epochs = (LORA_EPOCHS if run.lora else DEFAULT_EPOCHS) * math.sqrt(run.count_corpora(sources))
     run = replace(run, round_seconds=run.round_seconds or LORA_ROUND_S, inner_steps=None)
     return run.with_length(None, round(epochs, 1), None)
 
@@ -178,8 +178,9 @@ def _with_length(config: Config, run: Manifest, sources: Sequence[str], cache: P
         if is_pinned:
             raise ConfigError(f"counting epochs requires a copy of {run.data.description}; pass its path with --data")
         per_epoch = estimate_tokens(sources, run.load_tokenizer(), cache, run.data.sequence_length)
+        per_epoch *= run.count_corpora(sources)
         # Round to whole steps, because a remainder would cost a full step at a learning rate close to zero.
-        return run.tokens_per_step * max(1, round(epochs * per_epoch * (run.peers or 1) / run.tokens_per_step))
+        return run.tokens_per_step * max(1, round(epochs * per_epoch / run.tokens_per_step))
 
     table = toml.parse(toml.read(config.run)) if config.run else {}
     if any(config.length):

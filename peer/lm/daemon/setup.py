@@ -103,7 +103,7 @@ def set_up_training(
     def measure_corpus() -> None:
         with suppress(PeerError):  # Errors are ignored because the size is used only for display.
             tokens = estimate_tokens(data.corpus, tokenizer, home.cache, length) if data.corpus else None
-            info.dataset_size = tokens and tokens * (run.peers or 1)
+            info.dataset_size = tokens and tokens * run.count_corpora()
 
     measuring = Thread(target=measure_corpus, name="corpus-size", daemon=True)
     measuring.start()

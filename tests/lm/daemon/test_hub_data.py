@@ -77,6 +77,18 @@ def start(folder: Path, **flags: Any) -> tuple[Config, Manifest]:
         return config, run
 
 
+def test_peers_that_share_a_dataset_do_not_multiply_its_epochs(fake_hub: FakeHub, tmp_path: Path) -> None:
+    file = fake_hub.folder / "a/set/train.jsonl"
+    file.parent.mkdir(parents=True)
+    file.write_text("".join(f'{{"text": "{f"Row {row}. " * 50}"}}\n' for row in range(500)))
+
+    def budget(name: str, data: str, peers: int) -> int:
+        return start(tmp_path / name, model="gpt-nano", data=[data], epochs=2, peers=peers)[1].tokens or 0
+
+    assert budget("ann", "hf:a/set", 4) == budget("ben", "hf:a/set", 1) > 0
+    assert budget("cat", str(file), 4) == pytest.approx(4 * budget("dan", str(file), 1), rel=0.02)
+
+
 def test_every_preset_but_the_smallest_pins_a_dataset_commit() -> None:
     for name in {*preset_names()} - {"gpt-nano"}:
         dataset = Source.parse(Manifest.preset(name).data.corpus[0]).dataset
