@@ -11,7 +11,7 @@ import torch
 from peer.errors import ConfigError, OutOfMemory
 from peer.replica.precision import matmul_dtype
 from peer.replica.state import is_out_of_memory
-from peer.system import gpu_usage
+from peer.system import siblings
 from peer.system.installation import Installation
 from peer.system.torch_builds import advise_on_unused_gpus, find_gpus
 
@@ -51,7 +51,7 @@ def choose_device(name: str) -> torch.device:
     try:
         device = torch.device(best if name == "auto" else name)
         if device.type == "cuda":
-            gpu_usage.join_group()
+            siblings.join_group()
         # Run a kernel, because allocating memory succeeds even if PyTorch has no kernels for this GPU.
         torch.ones(1, device=device).item()
     except (RuntimeError, AssertionError) as error:

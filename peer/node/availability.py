@@ -15,7 +15,7 @@ from datetime import datetime, timedelta
 from peer.errors import Refusal
 from peer.node.config import SwarmConfig
 from peer.node.hours import DAY_MINUTES, clock
-from peer.system import gpu_usage, runtime
+from peer.system import gpu_usage, runtime, siblings
 from peer.system.home import Home
 from peer.system.traffic import MonthlyTraffic
 from peer.system.units import exact_size
@@ -47,7 +47,7 @@ class Availability:
     def watch_gpu(self, device: str) -> None:
         """Begin to yield the given device to other programs, if the user has asked for that."""
         if device.startswith("cuda"):
-            gpu_usage.join_group()
+            siblings.join_group()
         if self._config.yield_gpu and (gpu := gpu_usage.open_gpu(device)):
             self.gpu = GpuYieldPolicy(gpu)
 

@@ -14,8 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
-import fcntl
-import itertools
 import os
 import sys
 import tempfile
@@ -24,9 +22,9 @@ import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache
-from pathlib import Path
 from typing import Any
 
+from peer.system.siblings import Membership, find_siblings
 from peer.system.subprocesses import core_count
 
 NICE_LEVEL = 10
@@ -55,10 +53,10 @@ def use_one_executor_thread(loop: asyncio.AbstractEventLoop) -> None:
 
 
 class CoreShare:
-    """One peer's share of the cores, among the peers that one user runs on the same cores.
+    """One peer's share of the cores, among the peers that train on the same cores.
 
-    Each peer that is training locks a numbered file in the temporary folder. The kernel releases the lock if the peer
-    is killed. If that folder cannot be used, the peer assumes that it is alone.
+    Containers have their own CPU quotas, even if they use the host's network. They are told apart by their temporary
+    folders.
 
     Args:
         cores: Number of cores to divide. Defaults to all that this process may use.
@@ -66,7 +64,7 @@ class CoreShare:
 
     def __init__(self, cores: int | None = None) -> None:
         self._cores = cores or core_count()
-        self._claim: tuple[Path, int] | None = None
+        self._claim: Membership | None = None
 
     def claim(self) -> None:
         """Make the other peers leave a share to this one, until `release` is called."""
@@ -74,46 +72,22 @@ class CoreShare:
             return
         affinity = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []
         with suppress(OSError):
-            folder = Path(tempfile.gettempdir(), f"peerloom-cores-{os.getuid()}-{zlib.crc32(str(affinity).encode()):x}")
-            folder.mkdir(mode=0o700, exist_ok=True)
-            for path in (folder / str(number) for number in itertools.count()):
-                if (file := _try_lock(path, fcntl.LOCK_EX)) is not None:
-                    self._claim = path, file
-                    return
+            folder = os.stat(tempfile.gettempdir())
+            self._claim = Membership(f"cores-{folder.st_dev}-{folder.st_ino}-{zlib.crc32(str(affinity).encode()):x}")
 
     def release(self) -> None:
         """Leave all cores to the other peers."""
         if self._claim is not None:
-            os.close(self._claim[1])
+            self._claim.close()
             self._claim = None
 
     def count_cores(self) -> int:
         """Return the number of cores that this peer may use now, which is at least 1. Any thread may call this."""
         if (claim := self._claim) is None:
             return self._cores
-        own = claim[0]
-        others = []
-        with suppress(OSError):
-            for path in set(own.parent.iterdir()) - {own}:
-                if (file := _try_lock(path, fcntl.LOCK_SH)) is None:
-                    others.append(path)
-                else:
-                    os.close(file)
+        others = find_siblings(claim.group) - {claim.sibling}
         share, spare = divmod(self._cores, 1 + len(others))
-        return max(1, share + (sum(path < own for path in others) < spare))
-
-
-def _try_lock(path: Path, mode: int) -> int | None:
-    """Return a descriptor that holds a lock on a file, or None if another one prevents that."""
-    file = os.open(path, os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
-    try:
-        fcntl.flock(file, mode | fcntl.LOCK_NB)
-    except OSError as error:
-        os.close(file)
-        if not isinstance(error, BlockingIOError):
-            raise
-        return None
-    return file
+        return max(1, share + (sum(each < claim.sibling for each in others) < spare))
 
 
 # ---------------------------------------------------------------- glibc's allocator

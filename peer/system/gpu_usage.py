@@ -5,61 +5,34 @@ hold GPU memory are not considered active. If NVML does not report per-process u
 and does not draw is considered active. Detection is unavailable without NVML, on non-NVIDIA devices, and in containers
 that hide other processes. WSL2 does not see the programs of Windows.
 
-peerloom's own processes recognize each other by `join_group`, however they were started.
+peerloom's own processes recognize each other by `peer.system.siblings`, however they were started.
 """
 
 from __future__ import annotations
 
-import os
-import re
-import socket
-from contextlib import suppress
-from functools import cache
-from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 import psutil
+
+from peer.system.siblings import find_siblings
 
 BUSY_PERCENT = 10.0
 """Mean utilization above which a program is considered active. An idle desktop stays below this threshold."""
 
 WINDOW_S = 3.0
 
-PEERS = "gpu"
-"""The group of all peers and `peer` commands that use a GPU."""
-
-
-@cache
-def join_group(group: str = PEERS) -> None:
-    """Make this process a member of a group on this machine until it exits. This has an effect only on Linux.
-
-    The membership is the name of an abstract Unix socket, which accepts no connection. Unlike a file, it is visible to
-    all users and cannot outlive the process.
-    """
-    with suppress(OSError), socket.socket(socket.AF_UNIX) as marker:
-        marker.bind(f"\0peerloom/{group}/{os.getpid()}")
-        marker.detach()
-
-
-def group_members(group: str = PEERS) -> set[int]:
-    """Return the ids of the processes that have called `join_group`."""
-    try:
-        sockets = Path("/proc/net/unix").read_text(errors="replace")
-    except OSError:
-        return set()
-    return set(map(int, re.findall(rf"@peerloom/{re.escape(group)}/([0-9]+)$", sockets, re.MULTILINE)))
-
 
 def is_foreign(pid: int) -> bool:
     """Return whether a process belongs to an unrelated program.
 
-    The current process and its descendants are excluded. The members of `PEERS` are also excluded so that peers sharing
+    The current process and its descendants are excluded. Other peers are also excluded so that peers sharing
     a GPU do not pause for each other.
     """
     try:
         process = psutil.Process(pid)
-        return psutil.Process() not in (process, *process.parents()) and pid not in group_members()
+        is_sibling = any(each.pid == pid for each in find_siblings())
+        return psutil.Process() not in (process, *process.parents()) and not is_sibling
     except psutil.Error:  # The process has exited or is running outside this container.
         return False
 

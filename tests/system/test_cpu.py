@@ -6,6 +6,7 @@ import asyncio
 import os
 import posix
 import re
+import subprocess
 import sys
 import tempfile
 import threading
@@ -69,6 +70,8 @@ async def test_only_the_calling_threads_priority_is_lowered_and_never_raised(mon
 @pytest.fixture
 def own_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Hide the peers of concurrent tests."""
+    if sys.platform != "linux":
+        pytest.skip("only Linux has abstract sockets")
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
 
 
@@ -85,8 +88,24 @@ def test_peers_that_come_and_go_divide_all_cores_evenly(cores: int) -> None:
     peers[0].release()
 
 
+@pytest.mark.usefixtures("own_machine")
+def test_the_cores_of_a_killed_peer_are_free_and_no_file_remains(tmp_path: Path) -> None:
+    peer = CoreShare(4)
+    peer.claim()
+    code = "from peer.system.cpu import CoreShare; CoreShare().claim(); print(flush=True); input()"
+    environment = os.environ | {"TMPDIR": str(tmp_path)}
+    with subprocess.Popen(
+        [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment
+    ) as other:
+        assert other.stdout is not None and other.stdout.readline()
+        assert peer.count_cores() == 2
+        other.kill()
+    assert peer.count_cores() == 4 and not list(tmp_path.iterdir())
+    peer.release()
+
+
 def test_a_peer_without_a_temporary_folder_uses_all_cores(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tempfile, "tempdir", os.devnull)
+    monkeypatch.setattr(tempfile, "tempdir", f"{os.devnull}/missing")
     peer = CoreShare(4)
     peer.claim()
     assert peer.count_cores() == 4

@@ -12,7 +12,7 @@ from typing import Any
 import pynvml
 import pytest
 
-from peer.system import gpu_usage
+from peer.system import gpu_usage, siblings
 from peer.system.gpu_usage import WINDOW_S, GpuUsage
 from tests.support.second_device.nvml import StandInNvml
 
@@ -90,7 +90,7 @@ def test_a_busy_other_process_is_found(samples: list[Sample], other: int | None)
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has abstract sockets")
 @pytest.mark.parametrize(("code", "is_foreign"), [("join_group()", False), ("join_group('other')", True), ("0", True)])
 def test_children_and_other_peers_are_not_foreign(code: str, is_foreign: bool) -> None:
-    program = f"from peer.system.gpu_usage import *; {code}; print(flush=True); input()"
+    program = f"from peer.system.siblings import *; {code}; print(flush=True); input()"
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None and process.stdout.readline()
         assert not gpu_usage.is_foreign(process.pid)
@@ -98,7 +98,7 @@ def test_children_and_other_peers_are_not_foreign(code: str, is_foreign: bool) -
         assert subprocess.check_output([sys.executable, "-c", sibling], text=True) == f"{is_foreign}\n"
         assert gpu_usage.process_name(process.pid).endswith(f" (process {process.pid})")
         process.kill()
-    assert process.pid not in gpu_usage.group_members()
+    assert process.pid not in {each.pid for each in siblings.find_siblings()}
 
 
 def test_without_utilization_any_other_process_that_only_computes_counts() -> None:

@@ -11,7 +11,7 @@ from functools import cache
 
 import torch
 
-from peer.system import gpu_usage
+from peer.system import gpu_usage, siblings
 
 MARGIN_BYTES = 2**28
 """Memory that the allocator leaves for CUDA's libraries and for the desktop to grow."""
@@ -45,8 +45,8 @@ def claim_share(device: torch.device) -> int:
     available_bytes = limit_allocator(device)
     properties = torch.cuda.get_device_properties(device)
     group = f"training-{getattr(properties, 'uuid', device.index or 0)}"
-    gpu_usage.join_group(group)
-    count = len(gpu_usage.group_members(group))
+    siblings.join_group(group)
+    count = len(siblings.find_siblings(group))
     return min(available_bytes, (properties.total_memory - DESKTOP_BYTES) // count) if count > 1 else available_bytes
 
 
