@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -264,8 +265,8 @@ class MemberList:
             if each.addresses and each.peer_id in self.amendment.access.invited:
                 self._reported_work[each.peer_id] = each.claims.work
         known = [each for each in self._sample.records(self.now()) if each.version.is_compatible]
-        admitted = [each for each in known if self._may_vote(each.peer_id)]
-        quorum = self.quorum.without(lambda peer_id, _: not self._may_vote(peer_id))
+        admitted = [each for each in known if self.may_vote(each.peer_id)]
+        quorum = self.quorum.without(lambda peer_id, _: not self.may_vote(peer_id))
         self.quorum = quorum.observe(admitted, self.now(), self.count + 1, is_complete)
         await self._count_absence()
         for listener in self.listeners:
@@ -383,12 +384,16 @@ class MemberList:
         """Return a refusal if the access list excludes the peer, or None if the peer is admitted."""
         return self.amendments.check(peer_id)
 
-    def is_possible(self, summary: StateSummary) -> bool:
-        """Return whether the time since the run's signed start allows the round and the token count of a summary."""
+    def is_possible(self, summary: StateSummary, written_s: float = math.inf) -> bool:
+        """Return whether the time from the run's signed start until a summary was written allows its progress."""
         if not (start_s := self._run.start_s(self.amendment)):
             return True
         needed_s = self._run.min_seconds(self.amendment, summary.round, summary.tokens)
-        return needed_s <= max(0.0, self.now() - start_s) + CLOCK_SLACK_S
+        return needed_s <= max(0.0, min(written_s, self.now()) - start_s) + CLOCK_SLACK_S
+
+    def may_vote(self, peer_id: str) -> bool:
+        """Return whether a peer is admitted, and is not an auxiliary peer."""
+        return self.check_access(peer_id) is None and not self.is_auxiliary(peer_id)
 
     async def refresh_amendment(self) -> bool:
         """Fetch the amendment from other peers and return whether it changed."""
@@ -400,9 +405,6 @@ class MemberList:
     @property
     def _size(self) -> SwarmSize:
         return self.network.swarm_size(self.run_id)
-
-    def _may_vote(self, peer_id: str) -> bool:
-        return self.check_access(peer_id) is None and not self.is_auxiliary(peer_id)
 
     def _is_member(self, record: Member) -> bool:
         return self._has_ticket(record.peer_id, record.ticket) and self.check_access(record.peer_id) is None

@@ -39,6 +39,7 @@ from peer.net.addresses import location_of
 from peer.net.base import Network, describe_isolation
 from peer.net.join_link import JoinLink
 from peer.net.link_scope import describe_scope, shareable
+from peer.net.records.liveness import is_fresh
 from peer.net.records.summary import Stage
 from peer.node.attendance import Wait
 from peer.node.availability import Availability
@@ -75,6 +76,9 @@ BOOTSTRAP_TIMEOUT_S = 30.0
 
 LONG_SYNC_S = 10.0
 """Time after which a peer that is still catching up checks whether an even further model is offline."""
+
+LAST_LOOKUP_S = 1.0
+"""Time for which a peer that leaves looks for other holders of the model."""
 
 MIN_SUSPEND_S = 30.0
 """Shortest suspend after which a peer looks for the latest model before it trains on."""
@@ -245,7 +249,12 @@ class Node:
         """Be a member of the swarm until the peer has finished or has to pause, and return whether it has finished."""
         parts = self._parts
         membership = self.members.run(self._find_position, lambda: parts.averager.claims)
-        services = parts.averager.run(), parts.state_server.run(), parts.offline_alarm.run()
+        services = (
+            parts.averager.run(),
+            parts.state_server.run(),
+            parts.offline_alarm.run(),
+            parts.sync.final_model.run(),
+        )
         try:
             async with background(membership, *services, self._follow_swarm()):
                 try:
@@ -316,7 +325,23 @@ class Node:
             await self._changed.wait_for(lambda: not self._parts.replica.status.is_final)
 
     async def _leave(self) -> None:
-        await asyncio.gather(self._save(), self.members.withdraw(self._parts.replica.summary))
+        await asyncio.gather(self._save(), self._withdraw())
+
+    async def _withdraw(self) -> None:
+        """Publish a tombstone, and tell the user if an unfinished model goes offline with this peer."""
+        members = self.members
+        own = self._parts.replica.summary
+        await members.withdraw(own)
+        if own.weights != "trained" or own.is_final or self._is_behind:
+            return
+        with suppress(TimeoutError, PeerError):  # The others may have left at the same time.
+            await asyncio.wait_for(members.refresh(), LAST_LOOKUP_S)
+        if not any(each.summary.weights == "trained" and is_fresh(each, members.now()) for each in members.live):
+            detail = "no other peer with this run's model is online, so nobody can join or catch up until one returns"
+            if self.run.organizer and not self._access.auxiliaries:
+                detail += ". To keep the model online, the organizer can add a server with: peer run appoint HOST"
+            has_had_company = members.quorum.known or members.quorum.absent
+            logger.log(logging.WARNING if has_had_company else logging.INFO, "%s", detail)
 
     async def _resume(self) -> None:
         """Replace non-finite weights, wait until the peer is available again, and catch up with the swarm."""
@@ -481,6 +506,7 @@ class Node:
                 queue.send("start", partial(parts.replica.clock.record_start, self.members.now()))
                 parts.averager.matchmaker.retry_partners()
                 await parts.ending.recognize_final_model()
+            await parts.ending.declare_success()  # Votes also arrive while this peer is serving.
 
     async def _check_start(self) -> None:
         """Make sure that the signed start allows the progress of the organizer's peer, and of those just ahead."""

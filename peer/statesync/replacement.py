@@ -140,7 +140,11 @@ def _find_margin(view: SwarmView, group: Group, cause: Cause, is_in_time: bool) 
 
 def is_contested(view: SwarmView, group: Group) -> bool:
     """Return whether only one member's word, online or not, says that peers who train together are behind."""
-    if not (group.sole_trainer and view.partners - group.holders) or view.needs_state:
+    if (
+        not (group.sole_trainer and view.partners - group.holders)
+        or view.needs_state
+        or view.is_final_model(group.summary)
+    ):
         return False
     others = [each for name, each in view.last_seen.items() if name != group.sole_trainer]
     return not any(each.generation == view.generation and each.is_far_ahead_of(view.own) for each in others)

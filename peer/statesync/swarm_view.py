@@ -38,6 +38,7 @@ class SwarmView:
         now_s: Unix time.
         origin: See `peer.replica.state.State`.
         can_measure: Whether this peer can compute a loss.
+        finishers: The members that have ended the run in this peer's absence (`peer.membership.final_model`).
         has_loss_risen: Whether this peer's validation loss is clearly above its best one.
         last_seen: The last summaries of all members, online or not, as far as they have been looked up.
         peer_id: This peer's id.
@@ -51,6 +52,7 @@ class SwarmView:
     now_s: float = 0.0
     origin: Projection = ()
     can_measure: bool = True
+    finishers: tuple[StateSummary, ...] = ()
     has_loss_risen: bool = False
     last_seen: Mapping[str, StateSummary] = field(default_factory=dict)
     peer_id: str = ""
@@ -96,6 +98,11 @@ class SwarmView:
     def can_average(self, one: StateSummary, other: StateSummary) -> bool:
         """Return whether two peers hold the same model, in the sense that they would exchange with each other."""
         return (check_partner(one, other) or check_lag(one, other, self.run.limits.max_lag)) is None
+
+    def is_final_model(self, model: StateSummary) -> bool:
+        """Return whether this peer is done, and the run has ended on the given model in its absence."""
+        is_same = any(model.has_same_model(each, self.origin) for each in self.finishers)
+        return self.own.is_done and model.is_final and is_same
 
     def progress(self, model: StateSummary) -> float:
         """Return the fraction of the run that a model has completed."""
@@ -150,6 +157,8 @@ def _find_final_group(view: SwarmView, members: Mapping[str, StateSummary]) -> G
     def is_final(other: StateSummary) -> bool:
         return other.is_final and (view.own.is_done or view.progress(other) >= 1)
 
+    if holders := [name for name, each in members.items() if view.is_final_model(each)]:
+        return _form_group(view, holders, Stage.FINAL)  # The vote on it is over, so one holder is enough.
     # An auxiliary peer that is not final has only not caught up yet.
     trainers = view.find_trainers(members)
     asked = {name: each for name, each in members.items() if is_final(each) or name in trainers}
