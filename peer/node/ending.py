@@ -291,14 +291,15 @@ class Ending:
         await self._members.refresh(voters=True)
 
     async def _follow_round(self, partners: list[Member], max_round: int) -> None:
-        """Keep the round of a peer whose loop has ended close to that of the others, so that exchanges continue.
+        """Keep the round of a peer that is done close to that of the others, so that exchanges continue.
 
         It follows them to the very end. Otherwise, it would train on from a confirmed model if it were started again.
+        A peer that has spent the budget follows only those that still train, because its work has yet to reach them.
         """
         replica = self._replica
         training = [each.round for each in partners if not each.summary.is_done]
         round = min(median_low(training) if training else median_high(each.round for each in partners), max_round)
-        if not replica.status.has_run_ended:
+        if not replica.status.has_run_ended or (training and round > replica.status.round):
             await replica.queue.run(lambda _: replica.follow_round(round))
             status = replica.status
             position = f"round {status.round} of {status.expected_rounds}"

@@ -242,6 +242,7 @@ class Node:
                 is_replaced = await sync.catch_up()
             if not is_replaced:
                 return False
+        self._parts.averager.matchmaker.retry_partners()  # They have refused this peer for being behind.
         await self._parts.ending.recognize_final_model()
         return True
 

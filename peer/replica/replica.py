@@ -62,6 +62,9 @@ MIN_SCHEDULED_SHARE = 0.8
 SPREADING_SWEEPS = 4
 """Work counts as recent for `max_lag` rounds and this many sweeps, in which gossip carries it to the other peers."""
 
+WEIGHT_KEY = "peer.work_weight"
+"""Key in `State.extra` of the work weight of a peer that is done."""
+
 logger = logging.getLogger(__name__)
 
 
@@ -257,7 +260,7 @@ class Replica:
     def follow_round(self, round: int) -> None:
         """Advance the round of a replica that does not train. Its anchor follows, as it takes no outer steps."""
         outer_step(self.state, gain=1.0, rate=1.0, scratch=self._scratch)
-        self.clock.set_round(max(self.state.round, min(round, self.clock.rounds)))
+        self.clock.set_round(max(self.state.round, min(round, self.clock.amendment.last_round(self.run.rounds))))
         self._settle_work()
         self._notify()
 
@@ -516,6 +519,8 @@ class Replica:
     @property
     def work_weight(self) -> float:
         """The weight of this peer when models are averaged, which follows from its recent work per second."""
+        if self.clock.is_done and not self.clock.step_s:  # The peer has been restarted for the final averaging.
+            return self.cap_weight(self.state.extra.get(WEIGHT_KEY, 0.0))
         return self.cap_weight(math.sqrt(self.outer.speed_scale * self.clock.recent_work_per_s))
 
     def min_step_s(self, busy_s: float) -> float:
@@ -653,7 +658,7 @@ class Replica:
 
     def capture(self) -> State:
         """Return the complete state for a checkpoint, without copying tensors."""
-        extra = dict(self.state.extra)
+        extra = self.state.extra | ({WEIGHT_KEY: self.work_weight} if self.clock.is_done else {})
         for hook in self.state_hooks:
             extra |= hook()
         return replace(self.state, inner=self.inner_state, extra=extra)

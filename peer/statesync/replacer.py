@@ -21,6 +21,7 @@ from torch import Tensor
 
 from peer.errors import ConfigError, OutOfMemory
 from peer.events import Alarm, Event, StateDecision
+from peer.net.records.liveness import LIFE_S
 from peer.net.records.summary import CLEAR_MARGIN
 from peer.net.records.validation import with_margin
 from peer.replica.auxiliary import AuxiliaryReplica, Fallback
@@ -284,7 +285,7 @@ class StateReplacer:
         """
         view = self.view
         own = view.counter
-        state.counter = state.counter.limit(challenger.group.summary.tokens)  # The holders outvote the donor.
+        state.counter = state.counter.limit(self._find_max_tokens(challenger.group))
         try:
             losses = self._measure(state, cancelled)
             decision = self._decide(challenger, own.count_missing(state.counter), losses, is_confirmed)
@@ -302,6 +303,11 @@ class StateReplacer:
             self._lowest_loss = min(self._lowest_loss, reference)
             self._conceded = max(0.0, losses.conceded + losses.donor - reference)
         return self._report_loss(view, decision, state.counter.count_missing(own), losses)
+
+    def _find_max_tokens(self, group: Group) -> float:
+        """Return the highest count that is believed of a donor, whose latest steps the other holders may lack."""
+        lag_s = (self.replica.limits.max_lag + 1) * (self.replica.status.round_s or LIFE_S)
+        return min(group.max_tokens, group.summary.tokens + self.replica.max_speed * lag_s)
 
     def _measure_untrained(self, cancelled: Callable[[], bool]) -> None:
         with suppress(OutOfMemory):

@@ -117,11 +117,13 @@ class Group(NamedTuple):
         holders: Their peer ids.
         summary: The median of their summaries.
         sole_trainer: The id of the member on whose word the model rests, if there is no other holder.
+        max_tokens: The highest count that a holder claims.
     """
 
     holders: frozenset[str]
     summary: StateSummary
     sole_trainer: str | None = None
+    max_tokens: float = math.inf
 
 
 def find_groups(view: SwarmView) -> list[Group]:
@@ -202,4 +204,5 @@ def _form_group(view: SwarmView, holders: Collection[str], max_stage: Stage) -> 
         is_done=stage >= Stage.DONE,
         is_final=stage is Stage.FINAL,
     )
-    return Group(frozenset(holders), summary, min(trainers, default=None) if len(holders) == 1 else None)
+    sole_trainer = min(trainers, default=None) if len(holders) == 1 else None
+    return Group(frozenset(holders), summary, sole_trainer, max(each.tokens for each in summaries))

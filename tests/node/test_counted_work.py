@@ -15,7 +15,7 @@ from peer.net.records.validation import Validation
 from peer.run.definition import ExchangeConfig
 from peer.system import runtime
 from tests.support.false_claims import claim
-from tests.support.memory_swarm import MemorySwarm
+from tests.support.memory_swarm import MemorySwarm, tiny_run
 from tests.support.script import Script
 
 pytestmark = pytest.mark.virtual
@@ -27,7 +27,7 @@ slow = pytest.mark.slow
 
 
 class Worker(Script):
-    """Moves its weights from 0 toward 1, farther with a larger batch. The loss falls from 4 to 3."""
+    """Moves its weights from -1 toward 0, farther with a larger batch. The loss falls from 4 to 3."""
 
     def __init__(
         self, swarm: MemorySwarm, name: str, batch: int = 1, step_s: float = 2.0, eval_s: float | None = 0.0
@@ -36,7 +36,7 @@ class Worker(Script):
         self.batch = batch
         self.step_s = step_s
         self.eval_s = eval_s
-        self.weight = nn.Parameter(torch.zeros(64))
+        self.weight = nn.Parameter(-torch.ones(64))
 
     @property
     def count(self) -> int:
@@ -44,7 +44,7 @@ class Worker(Script):
 
     @property
     def trained(self) -> float:
-        return float(self.weight.detach().mean())
+        return 1 + float(self.weight.detach().mean())
 
     @property
     def adoptions(self) -> list[str]:
@@ -52,7 +52,7 @@ class Worker(Script):
 
     def evaluate(self) -> float:
         runtime.sleep(self.eval_s or 0.0)
-        return 3 + float((self.weight - 1).square().mean())
+        return 3 + float(self.weight.square().mean())
 
     def main(self) -> bool:
         inner = torch.optim.SGD([self.weight], lr=2e-4 * self.batch**0.5)
@@ -61,7 +61,7 @@ class Worker(Script):
         self.optimizer = peer.Optimizer(self.swarm, model, inner, private_eval_fn=eval_fn)
         while not self.optimizer.finished:
             runtime.sleep(self.step_s)
-            self.weight.grad = self.weight.detach() - 1
+            self.weight.grad = self.weight.detach().clone()
             self.optimizer.step(work=self.batch)
             self.steps += 1
         return self.optimizer.finish()
@@ -158,7 +158,7 @@ async def test_one_member_cannot_rewind_peers_that_train_together(
     trained = honest[0].trained
     with swarm.node("eve").averager.suspend():  # It keeps its own model, and only serves it.
         for _ in range(30):
-            eve.weight.data.zero_()
+            eve.weight.data.fill_(-1.0)
             await swarm.between_steps(
                 "eve", lambda state: claim(liar, honest[0].round - rounds_back, state.tokens + 10**5)
             )
@@ -197,3 +197,14 @@ async def test_a_peer_above_max_speed_is_undercounted_by_all_and_named_with_the_
     assert all((await swarm.end()).values())
     assert server.count == pytest.approx(ann.steps + 5 * server.step_s * server.steps, rel=0.15)
     assert "--max-speed" in ann.alarms("distrust")[0]["detail"] and not ann.adoptions
+
+
+@slow
+async def test_slow_peers_follow_a_server_on_a_language_model_instead_of_clipping_its_deltas(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, tiny_run(rounds=16, inner_steps=None, round_seconds=8.0, exchange=RUN.exchange))
+    swarm.step_s |= {"server": 0.16, **dict.fromkeys(("ann", "ben", "cat", "dan"), 4.0)}
+    for name in list(swarm.step_s):
+        swarm.join(name)
+    assert {each.verdict for each in (await swarm.end()).values()} == {"one-model"}
+    best = min(each["loss"] for each in swarm.events("server", "eval"))
+    assert swarm.events("ann", "eval")[-1]["loss"] < 1.03 * best and not alarms_of(swarm)

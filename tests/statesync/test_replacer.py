@@ -88,7 +88,7 @@ def test_an_adopted_state_has_the_holders_round_and_the_peers_own_position(init_
     replica.set_shard(3)
     origin = replica.state.origin
     state = replace(donor.capture(), round=9, counter=counter_of(10**9), shard=8, origin=(7.0,) * SIZE)
-    group = Group(frozenset("bc"), StateSummary(8, tokens=800, init_hash=init_hash))
+    group = Group(frozenset("bc"), StateSummary(8, tokens=800, init_hash=init_hash), max_tokens=800)
     assert replacer_of(replica).consider(state, AHEAD._replace(group=group)).replaces
     own = replica.state
     assert torch.equal(own.weights["w"], donor.state.weights["w"])

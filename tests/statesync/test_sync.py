@@ -154,8 +154,11 @@ async def test_a_lagging_peer_reaches_the_current_round_despite_stale_records_an
         await asyncio.sleep(0.01)
         if slow.replica.queue._jobs:
             slow.replica.now_s += busy_s
+            for donor in donors:
+                donor.state.round = 50 + busy_s // 4
             slow.replica.queue.serve()
     await polling
+    slow.replica.queue.serve()
     assert slow.replica.state.round == round
 
 

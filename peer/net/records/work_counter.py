@@ -94,7 +94,7 @@ class WorkCounter:
             gains = (gains * (max_gain / gain)).astype(np.int64)
         return _drop_smallest(keys, counts + gains)
 
-    def limit(self, max_total: int) -> WorkCounter:
+    def limit(self, max_total: float) -> WorkCounter:
         """Return the counter with all entries scaled down to a total of `max_total`, rounding up, if it has more."""
         if self.total <= max_total:
             return self
