@@ -104,6 +104,13 @@ class Plan:
     auxiliaries: tuple[PeerPlan, ...] = ()
 
     @property
+    def sweep_s(self) -> float:
+        """The planned duration of a sweep. Deltas are applied only between steps."""
+        return max(
+            self.round_s * self.task.tensors / self.run.exchange.per_round, *(each.step_s for each in self.peers)
+        )
+
+    @property
     def is_honest(self) -> bool:
         """Whether there is no intruder."""
         return not any(isinstance(each, Intrusion) for each in self.faults)

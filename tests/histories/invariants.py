@@ -17,6 +17,7 @@ from peer.net.records.token_count import MIN_ROUNDS
 from tests.histories.faults import Amend, Error, FullDisk, LostDisk, Partition, Stall
 from tests.histories.history import History, Life
 from tests.histories.intruder import Intrusion
+from tests.histories.work import UNCOUNTED_SWEEPS
 from tests.histories.world import InjectedError
 
 MAX_DIVERGENCE = 0.06
@@ -148,11 +149,18 @@ def trained_models_are_kept(history: History) -> Iterator[Case]:
 
 
 def counts_match_the_weights(history: History) -> Iterator[Case]:
-    """An honest swarm's counts are within a quarter of the traced work in the weights, apart from the last sweeps."""
+    """An honest swarm's counts are within a quarter of the traced work in the weights, apart from the last sweeps.
+
+    A delta brings a partner's whole count, but only a part of its weights. A count may therefore be wrong for a few
+    sweeps, although not when the peer finishes.
+    """
     for life in (*history.lives, *history.auxiliary_lives):
-        for time_s, count, tensors in life.counts:
+        wrong_s = math.inf
+        for number, (time_s, count, tensors) in enumerate(life.counts, 1):
             low, high = map(fmean, zip(*(each.bound_count(sweep_periods=1) for each in tensors), strict=True))
-            if not math.floor(low) <= count <= math.ceil(high):
+            wrong_s = math.inf if math.floor(low) <= count <= math.ceil(high) else min(wrong_s, time_s)
+            is_last = number == len(life.counts) and life.ending == "finished"
+            if time_s - wrong_s >= (0.0 if is_last else UNCOUNTED_SWEEPS * history.plan.sweep_s):
                 traced = [each.total for each in tensors]
                 yield f"at {time_s:.0f} s, {life.name} counts {count}, but its tensors hold {traced}"
                 break

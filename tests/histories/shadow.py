@@ -27,9 +27,7 @@ class ShadowTracers:
     """The tracers of all models of an honest history. A period of the ledger is one sweep."""
 
     def __init__(self, plan: Plan) -> None:
-        sweep_s = plan.round_s * plan.task.tensors / plan.run.exchange.per_round
-        sweep_s = max(sweep_s, *(each.step_s for each in plan.peers))  # Deltas are applied only between steps.
-        self._ledger = Ledger([each.batch for each in plan.peers], [each.step_s for each in plan.peers], sweep_s)
+        self._ledger = Ledger([each.batch for each in plan.peers], [each.step_s for each in plan.peers], plan.sweep_s)
         self._names = [f"w{index}" for index in range(plan.task.tensors)]
         self._tracers = defaultdict[Life, Tracers](lambda: np.zeros((len(self._names), 0)))
         self._read: dict[Life, Tracers] = {}

@@ -57,7 +57,7 @@ def furthest_work_never_falls(seen: Observations) -> Iterator[Case]:
             peak = max(peaks.values(), key=_settled)
             total = max(each.work.total for each in sample.online)
             if total < _settled(peak):
-                yield f"{_when(sample)} the furthest model has a work of {total}; {peak.life.name} had {peak.work.total}"
+                yield f"{_when(sample)} the furthest model holds {total}; {peak.life.name} had {peak.work.total}"
                 peaks.clear()
             yield None
         peaks |= {key: max(each, peaks.get(key, each), key=_settled) for key, each in sessions.items()}

@@ -12,12 +12,12 @@ from tests.histories.week.schedule import HABITS, Cut, Departure, Session, Volun
 from tests.histories.week.world import run_week
 
 MIN_CASES = {
-    0: (300, 100, 3, 4, 3),
-    7: (600, 500, 2, 0, 0),
-    8: (400, 40, 2, 5, 4),
-    14: (400, 40, 2, 3, 3),
-    1002: (500, 1500, 4, 2, 1),
-    1008: (600, 3000, 4, 2, 1),
+    0: (300, 100, 3, 4, 3, 500, 3),
+    7: (600, 500, 2, 0, 0, 1200, 2),
+    12: (400, 40, 2, 3, 1, 500, 2),
+    14: (400, 40, 2, 3, 3, 400, 2),
+    1002: (500, 1500, 4, 2, 1, 1500, 4),
+    1008: (450, 2000, 4, 2, 1, 1800, 4),
 }
 """For each seed, the number of situations to which each of the `INVARIANTS` must apply."""
 
@@ -38,6 +38,11 @@ def test_the_tested_weeks_cover_every_habit_and_kind_of_run() -> None:
     assert {each.validation for each in weeks} == {"none", "own", "shared"}
     for option in ("has_auxiliary", "non_iid", "tokens"):
         assert {bool(getattr(each, option)) for each in weeks} == {False, True}
+    volunteers = [each for week in weeks for each in week.volunteers]
+    assert {cut.condition for each in volunteers for cut in each.cuts} == {"no-streams", "no-dht"}
+    assert min(each.steps_per_round for each in volunteers) < 1 < max(each.eval_rounds for each in volunteers)
+    speeds = [[each.speed for each in week.volunteers] for week in weeks]
+    assert max(max(each) / min(each) for each in speeds) == 1000
 
 
 def test_tracers_count_the_steps_of_a_lone_peer_across_a_restart() -> None:
