@@ -17,10 +17,10 @@ from peer.system.units import duration, rate
 OBSERVE_S = 1.0
 """Interval at which the replica is told about the swarm."""
 
-MIN_REPORTED_WEIGHT = 0.5
-"""A distrusted partner is not reported if its work weight is below this fraction of this peer's.
+MIN_OWN_RATIO, MIN_LARGEST_RATIO = 0.5, 0.1
+"""A distrusted partner is reported only if its work weight has these ratios to this peer's and to the largest one.
 
-An honest slow peer trails the fast ones, so its deltas may raise their loss. They are discarded all the same.
+An honest slow peer trails the fast ones, so its deltas may raise the loss. They are discarded all the same.
 """
 
 MAX_SWEEP_ROUNDS = 10
@@ -90,7 +90,8 @@ class SwarmObserver:
         # A peer can overstate its speed in its record, which sets the step size, or in its work weight.
         speeds = {each.peer_id: max(each.claims.tokens_per_s or 0.0, each.summary.work_weight**2) for each in trainers}
         outliers = {name for name, speed in speeds.items() if speed > REPORTED_EXCESS * replica.max_speed}
-        min_weight = MIN_REPORTED_WEIGHT * replica.work_weight
+        largest = max((replica.cap_weight(each.summary.work_weight) for each in trainers), default=0.0)
+        min_weight = max(MIN_OWN_RATIO * replica.work_weight, MIN_LARGEST_RATIO * largest)
         trailing = {each.peer_id for each in trainers if each.summary.work_weight < min_weight}
         online = {each.peer_id for each in self._members.live}
         harmful = online & self._stats.trust.distrusted - trailing

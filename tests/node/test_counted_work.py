@@ -206,5 +206,5 @@ async def test_slow_peers_follow_a_server_on_a_language_model_instead_of_clippin
     for name in list(swarm.step_s):
         swarm.join(name)
     assert {each.verdict for each in (await swarm.end()).values()} == {"one-model"}
-    best = min(each["loss"] for each in swarm.events("server", "eval"))
-    assert swarm.events("ann", "eval")[-1]["loss"] < 1.03 * best and not alarms_of(swarm)
+    best = min(each["loss"] for each in swarm.events("server", "validation"))
+    assert swarm.events("ann", "validation")[-1]["loss"] < 1.03 * best and not alarms_of(swarm)
