@@ -345,7 +345,7 @@ class Alarm(Event):
 
     what: "further-model-offline" (a member that is offline has a model with more work),
         "divergence" (the peers' weights are too far apart), "saving" (no checkpoint can be written),
-        "model-replaced" (this peer has lost a fork, or has adopted a model with a higher loss),
+        "model-replaced" (this peer has given up work for another model, or has adopted a model with a higher loss),
         "slow-upload" (a slow upload limits this peer's contribution), "waiting" (too few
         peers to start), "overfitting" (validation loss rises while training loss falls), "loss-spike" (validation
         loss has jumped), "loss-explosion" (training loss has more than doubled),

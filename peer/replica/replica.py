@@ -730,8 +730,9 @@ class Replica:
         self.revision += 1
         self.reopen()
 
-    def restore_weights(self, weights: Tensors) -> None:
-        """Overwrite the weights and the anchor with an earlier copy of the weights."""
+    def restore_weights(self, weights: Tensors, counter: WorkCounter) -> None:
+        """Return to an earlier copy of the weights, which also becomes the anchor, and to its count."""
+        self.state.counter = counter
         copy_tensors(self.state.weights, weights)
         copy_tensors(self.state.anchor, weights)
 

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from peer.errors import Cancelled, ConfigError, OutOfMemory
 from peer.events import Alarm, Evaluation, Event
 from peer.net.records.validation import TOLERANCE, Validation, with_margin
+from peer.net.records.work_counter import WorkCounter
 from peer.replica.loss_monitor import TrainingMonitor, ValidationMonitor
 from peer.replica.state import Tensors, can_overwrite, copy_tensors, is_out_of_memory
 from peer.replica.temporary_copy import temporary_copy
@@ -55,9 +56,10 @@ logger = logging.getLogger(__name__)
 
 
 class MeasuredModel(NamedTuple):
-    """A copy of the trained weights, and their validation loss."""
+    """A copy of the trained weights, the work in them, and their validation loss."""
 
     weights: Tensors
+    counter: WorkCounter
     validation: Validation
 
 
@@ -228,7 +230,8 @@ class Validator:
             return None
         try:
             if (validation := self.measure(cancelled)) is not None:
-                return MeasuredModel(temporary_copy(self.replica.state.weights, self.folder), validation)
+                state = self.replica.state
+                return MeasuredModel(temporary_copy(state.weights, self.folder), state.counter, validation)
         except OutOfMemory as error:
             logger.warning("the result of the final averaging will not be checked: %s", error)
         except Cancelled:
@@ -244,7 +247,7 @@ class Validator:
             after = self.measure(cancelled)
             if after is None or after.loss <= with_margin(before.validation.loss, TOLERANCE):
                 return
-            self.replica.restore_weights(before.weights)
+            self.replica.restore_weights(before.weights, before.counter)
             logger.warning(
                 "the final averaging raised the validation loss from %.3f to %.3f, so this peer keeps its own weights, "
                 "which differ from those of the other peers; a partner may be dishonest",

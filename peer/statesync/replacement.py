@@ -108,8 +108,9 @@ def _find_cause(view: SwarmView, group: Group) -> Cause | None:
     is_same_model = view.can_average(own, theirs)
     if theirs.is_final and (is_same_model or view.progress(own) >= 1):
         return Cause.FINAL
+    needs_download = not is_same_model or _is_out_of_reach(view, group)
     # The hash decides between initial weights that have been trained equally little.
-    if not is_same_model and (theirs.tokens, own.init_hash) > (own.tokens, theirs.init_hash):
+    if needs_download and (theirs.tokens, own.init_hash) > (own.tokens, theirs.init_hash):
         return Cause.UNTRAINED if view.needs_state else Cause.MORE_WORK
     if _is_left_out(view, group) and view.is_rejected_by(group):
         return Cause.REJECTED
@@ -140,11 +141,8 @@ def _find_margin(view: SwarmView, group: Group, cause: Cause, is_in_time: bool) 
 
 def is_contested(view: SwarmView, group: Group) -> bool:
     """Return whether only one member's word, online or not, says that peers who train together are behind."""
-    if (
-        not (group.sole_trainer and view.partners - group.holders)
-        or view.needs_state
-        or view.is_final_model(group.summary)
-    ):
+    is_opposed = group.sole_trainer and view.partners - group.holders
+    if not is_opposed or view.needs_state or view.is_final_model(group.summary):
         return False
     others = [each for name, each in view.last_seen.items() if name != group.sole_trainer]
     return not any(each.generation == view.generation and each.is_far_ahead_of(view.own) for each in others)
@@ -165,6 +163,16 @@ def _is_unverifiable(view: SwarmView, group: Group) -> bool:
     own_work = sum(map(view.counter.work_of, {view.peer_id, *view.partners}))
     is_faster = sum(map(view.counter.work_of, group.holders)) > own_work
     return not (view.can_measure or _count_lead(view, group) > 0 or is_faster)
+
+
+def _is_out_of_reach(view: SwarmView, group: Group) -> bool:
+    """Return whether only auxiliary peers hold a round's worth of work that this peer lacks.
+
+    They have no weight beside a lone member, so averaging would not bring that work.
+    """
+    own = view.own
+    is_behind = group.summary.tokens - own.tokens > view.round_tokens > 0
+    return is_behind and not (view.partners or own.is_done or view.find_trainers(group.holders))
 
 
 def _is_in_time(view: SwarmView, group: Group, groups: Sequence[Group]) -> bool:

@@ -124,6 +124,7 @@ class StateReplacer:
             can_measure=self._validator.can_compare,
             has_loss_risen=bool(self._validator.monitor.alarms),
             counter=replica.state.counter,
+            round_tokens=replica.clock.work_per_s * replica.clock.round_s,
         )
 
     def replace_state(self, state: State) -> None:

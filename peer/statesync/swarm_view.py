@@ -43,6 +43,7 @@ class SwarmView:
         last_seen: The last summaries of all members, online or not, as far as they have been looked up.
         peer_id: This peer's id.
         counter: The work of each member in this peer's model.
+        round_tokens: The work that this peer does in a round, or 0 before its first step.
     """
 
     run: RunTerms
@@ -57,6 +58,7 @@ class SwarmView:
     last_seen: Mapping[str, StateSummary] = field(default_factory=dict)
     peer_id: str = ""
     counter: WorkCounter = field(default_factory=WorkCounter)
+    round_tokens: float = 0.0
 
     @property
     def generation(self) -> int:
