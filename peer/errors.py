@@ -20,7 +20,7 @@ from dataclasses import dataclass
 _REASONS = """
     address alone backoff banned blocked budget busy checksum diverged error finished gpu hours
     identity in-doubt init-hash lag late lost malformed non-finite outlier oversized paused proportion protocol
-    quality quota replayed rollback run self shapes silent starting state-sync stopping suspected ticket
+    quota replayed rollback run self shapes silent starting state-sync stopping suspected ticket
     too-many truncated uninvited unreachable
 """
 

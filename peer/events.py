@@ -132,7 +132,7 @@ class Round(Event):
     relayed_bytes: number of bytes relayed for other peers since the daemon started
     others_loss: median loss reported by the other live peers, or null if no loss was reported
     epoch: estimated number of passes over the corpus by all peers combined, null if the corpus size is unknown
-    swarm_tokens: estimated total number of training tokens processed by all peers
+    swarm_tokens: the work of all peers that has reached this model
     rounds: total number of rounds, as in the `start` event
     work_share: this peer's fraction of the work that all peers do, from 0 to 1
     gain: factor by which the outer momentum multiplies a steady movement of the weights (1 for a peer alone)

@@ -23,7 +23,7 @@ def find_offline_model(records: Sequence[Member], online: Collection[StateSummar
     def is_ahead(one: StateSummary, other: StateSummary) -> bool:
         if one.generation != other.generation:
             return one.generation > other.generation
-        return one.tokens - one.recent_tokens > other.tokens
+        return one.tokens - other.tokens > one.recent_tokens / 2  # The last steps of any peer leave with it.
 
     return next((each for each in records if all(is_ahead(each.summary, other) for other in online)), None)
 
