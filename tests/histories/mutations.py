@@ -89,9 +89,9 @@ def no_final_averaging() -> Iterator[None]:
 
 
 @contextmanager
-def highest_round_wins() -> Iterator[None]:
-    """A peer follows whoever reports the highest round, if that peer's model has a lower loss."""
-    with patch.object(replacement, "is_plausible", lambda *_: True):
+def highest_count_wins() -> Iterator[None]:
+    """A peer follows whoever reports the most work, if that peer's model has a lower loss."""
+    with patch.object(replacement, "_find_margin", lambda *_: 0.0):
         yield
 
 
@@ -124,5 +124,5 @@ MUTATIONS: tuple[Mutation, ...] = (
     verdict_from_one_slice,
     no_final_averaging,
 )
-DISHONEST_MUTATIONS: tuple[Mutation, ...] = (highest_round_wins, unchecked_download)
+DISHONEST_MUTATIONS: tuple[Mutation, ...] = (highest_count_wins, unchecked_download)
 """These bugs need a dishonest peer."""

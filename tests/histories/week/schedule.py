@@ -232,4 +232,6 @@ def _estimate_progress(volunteers: Sequence[Volunteer], has_auxiliary: bool, dur
             if index in holders or downloaded[index] >= DOWNLOAD_ROUNDS:
                 held[index] = furthest
                 downloaded[index] = 0.0
-    return int(furthest[0]), furthest[1]
+    # A further model whose holders have quit must not have completed the run in the middle of the week.
+    abandoned = max((work for work, _ in held.values() if work > furthest[0]), default=0.0)
+    return int(max(furthest[0], 1.25 * abandoned)), furthest[1]
