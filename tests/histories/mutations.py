@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from unittest.mock import patch
 
+from peer.membership.member_list import MemberList
 from peer.net.records.fingerprint import Projection
 from peer.node import ending
 from peer.node.ending import Ending
@@ -91,7 +92,10 @@ def no_final_averaging() -> Iterator[None]:
 @contextmanager
 def highest_count_wins() -> Iterator[None]:
     """A peer follows whoever reports the most work, if that peer's model has a lower loss."""
-    with patch.object(replacement, "_find_margin", lambda *_: 0.0):
+    with (
+        patch.object(replacement, "_find_margin", lambda *_: 0.0),
+        patch.object(MemberList, "is_possible", lambda *_: True),
+    ):
         yield
 
 

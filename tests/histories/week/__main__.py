@@ -37,7 +37,7 @@ def print_timeline(seen: Observations, verbose: bool) -> None:
     for sample in seen.samples:
         if len(sample.online) > seen.week.has_auxiliary:
             models = ", ".join(
-                f"{each.life.name} {each.work.total} (counts {each.count}, {each.loss:.3f})" for each in sample.online
+                f"{each.life.name} {each.work.total} (counts {each.counted}, {each.loss:.3f})" for each in sample.online
             )
             timeline.append(Entry(sample.time_s, "work", "process", models))
     timeline.sort(key=lambda each: each.time_s)

@@ -89,8 +89,8 @@ def counts_match_the_weights(seen: Observations) -> Iterator[Case]:
     for sample in seen.samples:
         for each in sample.online:
             low, high = each.work.bound_count(SWEEP_ROUNDS)
-            if not low <= each.count <= high:
-                yield f"{_when(sample)} {each.life.name} counts {each.count}, but its weights hold {each.work.total}"
+            if not low <= each.counted <= high:
+                yield f"{_when(sample)} {each.life.name} counts {each.counted}, but its weights hold {each.work.total}"
             yield None
 
 

@@ -109,6 +109,8 @@ def generate(seed: int, rounds_per_hour: int = ROUNDS_PER_HOUR) -> Week:
     hardware = random.Random(f"hardware of week {seed // 2}")
     volunteers = _vary_hardware(hardware, volunteers, has_budget)
     tokens, rounds = _estimate_progress(volunteers, has_auxiliary, 24 * DAYS * rounds_per_hour)
+    if not has_auxiliary:  # Who gets the model depends on luck, which must not end the run in the middle of the week.
+        tokens = round(1.1 * tokens)
     volunteers = _add_cuts(hardware, _shorten_gaps(volunteers, MAX_GAP_HOURS * rounds_per_hour))
     week = replace(week, volunteers=volunteers, rounds=rounds)
     return replace(week, rounds=2 * rounds, tokens=tokens) if has_budget else week
@@ -232,6 +234,4 @@ def _estimate_progress(volunteers: Sequence[Volunteer], has_auxiliary: bool, dur
             if index in holders or downloaded[index] >= DOWNLOAD_ROUNDS:
                 held[index] = furthest
                 downloaded[index] = 0.0
-    # A further model whose holders have quit must not have completed the run in the middle of the week.
-    abandoned = max((work for work, _ in held.values() if work > furthest[0]), default=0.0)
-    return int(max(furthest[0], 1.25 * abandoned)), furthest[1]
+    return int(furthest[0]), furthest[1]

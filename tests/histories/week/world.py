@@ -39,7 +39,7 @@ class Reading(NamedTuple):
     """A measurement of one peer's model.
 
     Attributes:
-        count: The work that the peer believes its model to hold.
+        counted: The work that the peer believes its model to hold.
         cut_s: When the peer last lacked its streams or the DHT.
         since_s: When the peer came online.
         downloads: How many models' worth of blocks it has received since then.
@@ -49,7 +49,7 @@ class Reading(NamedTuple):
     life: Life
     work: Work
     loss: float
-    count: int
+    counted: int
     cut_s: float
     since_s: float
     downloads: float
