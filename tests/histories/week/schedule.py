@@ -109,6 +109,8 @@ def generate(seed: int, rounds_per_hour: int = ROUNDS_PER_HOUR) -> Week:
     hardware = random.Random(f"hardware of week {seed // 2}")
     volunteers = _vary_hardware(hardware, volunteers, has_budget)
     tokens, rounds = _estimate_progress(volunteers, has_auxiliary, 24 * DAYS * rounds_per_hour)
+    if not has_auxiliary:  # Who gets the model depends on luck, which must not end the run in the middle of the week.
+        tokens = round(1.1 * tokens)
     volunteers = _add_cuts(hardware, _shorten_gaps(volunteers, MAX_GAP_HOURS * rounds_per_hour))
     week = replace(week, volunteers=volunteers, rounds=rounds)
     return replace(week, rounds=2 * rounds, tokens=tokens) if has_budget else week
