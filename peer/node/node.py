@@ -314,8 +314,11 @@ class Node:
         self._enter(Phase.FINISHING)
         parts.sync.retry_donors()
         await parts.ending.run()
+        was_final = parts.replica.status.is_final
         await self.members.refresh_amendment()
         self._apply_amendment()
+        if parts.replica.status.is_final and not was_final:  # A final model has been downloaded, but not checked yet.
+            await parts.ending.run()
 
     async def _serve(self) -> None:
         """Serve the final model until the run is extended or rolled back."""
