@@ -70,7 +70,9 @@ class SwarmSpeeds:
     slowdown: float = 1.0
 
     @classmethod
-    def of(cls, own: float, sample: Sequence[float], peers: int, batch_ratio: float = 1.0) -> SwarmSpeeds:
+    def of(
+        cls, own: float, sample: Sequence[float], peers: int, batch_ratio: float = 1.0, max_ratio: float = math.inf
+    ) -> SwarmSpeeds:
         """Summarize a swarm.
 
         Args:
@@ -79,6 +81,7 @@ class SwarmSpeeds:
             peers: Number of other peers.
             batch_ratio: This peer's work per step, divided by that of a typical peer. A peer that is slow because its
                 batches are small takes no fewer steps than the others, and must not take larger ones.
+            max_ratio: See `MAX_SPEED_RATIO`.
         """
         if not own or not sample:
             return cls()
@@ -86,7 +89,7 @@ class SwarmSpeeds:
         total = (own + peers * fmean(sample)) / fastest
         total_weight = (math.sqrt(own) + peers * fmean(map(math.sqrt, sample))) / math.sqrt(fastest)
         speeds = sorted(filter(None, [own, *sample]))
-        matched = min(fastest, MAX_SPEED_RATIO * speeds[3 * len(speeds) // 4 - 1])
+        matched = min(fastest, max_ratio * speeds[3 * len(speeds) // 4 - 1])
         return cls(max(1.0, total), max(1.0, total_weight), max(1.0, min(1.0, batch_ratio) * matched / own))
 
     @property

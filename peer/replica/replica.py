@@ -24,10 +24,10 @@ from peer.net.records.fingerprint import Fingerprint, Projection
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary, WeightsStatus
-from peer.net.records.token_count import MAX_TOKENS, bound_speeds, bound_weight
+from peer.net.records.token_count import MAX_TOKENS, bound_speeds
 from peer.net.records.validation import Validation
 from peer.net.records.work_counter import WorkCounter
-from peer.replica.outer_rule import OUTER_STEPS_PER_LAG, Conditions, OuterSettings, SwarmSpeeds, adapt
+from peer.replica.outer_rule import MAX_SPEED_RATIO, OUTER_STEPS_PER_LAG, Conditions, OuterSettings, SwarmSpeeds, adapt
 from peer.replica.outer_step import local_update_norm, momentum_of, outer_step
 from peer.replica.projection import find_frozen, project_frozen, project_weights
 from peer.replica.round_clock import RoundClock
@@ -63,7 +63,7 @@ SPREADING_SWEEPS = 4
 """Work counts as recent for `max_lag` rounds and this many sweeps, in which gossip carries it to the other peers."""
 
 WEIGHT_KEY = "peer.work_weight"
-"""Key in `State.extra` of the work weight of a peer that is done."""
+"""Key in `State.extra` of the work weight of a peer that has completed the run."""
 
 logger = logging.getLogger(__name__)
 
@@ -521,7 +521,7 @@ class Replica:
         """The weight of this peer when models are averaged, which follows from its recent work per second."""
         if self.clock.is_done and not self.clock.step_s:  # The peer has been restarted for the final averaging.
             return self.cap_weight(self.state.extra.get(WEIGHT_KEY, 0.0))
-        return self.cap_weight(math.sqrt(self.outer.speed_scale * self.clock.recent_work_per_s))
+        return self.run.exchange.work_weight(self.outer.speed_scale * self.clock.recent_work_per_s, self.max_speed)
 
     def min_step_s(self, busy_s: float) -> float:
         """Record that a step took `busy_s`, and return the shortest time between two starts (see `step_pacing`)."""
@@ -535,7 +535,7 @@ class Replica:
 
     def cap_weight(self, claimed: float) -> float:
         """Return the weight that a partner gets for the one that it reports."""
-        return 1.0 if self.run.exchange.equal_weights else min(bound_weight(claimed), math.sqrt(self.max_speed))
+        return self.run.exchange.cap_weight(claimed, self.max_speed)
 
     @property
     def work_share(self) -> float:
@@ -608,7 +608,7 @@ class Replica:
         ]
         self.useful_sweep_s = self._find_useful_sweep_s()
         batch = median_low([clock.mean_step_work, *(each.claims.step_work or clock.mean_step_work for each in sample)])
-        self._speeds = SwarmSpeeds.of(own_speed, useful, peers, clock.mean_step_work / (batch or 1.0))
+        self._speeds = SwarmSpeeds.of(own_speed, useful, peers, clock.mean_step_work / (batch or 1.0), MAX_SPEED_RATIO)
         if self.run.exchange.equal_weights:
             self._speeds = SwarmSpeeds(1.0 + peers, 1.0 + peers, self._speeds.slowdown)
         working = [each.claims for each in sample if is_partner(each.summary) and each.peer_id not in idle]
@@ -658,7 +658,7 @@ class Replica:
 
     def capture(self) -> State:
         """Return the complete state for a checkpoint, without copying tensors."""
-        extra = self.state.extra | ({WEIGHT_KEY: self.work_weight} if self.clock.is_done else {})
+        extra = self.state.extra | ({WEIGHT_KEY: self.work_weight} if self.clock.has_run_ended else {})
         for hook in self.state_hooks:
             extra |= hook()
         return replace(self.state, inner=self.inner_state, extra=extra)

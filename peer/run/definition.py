@@ -25,7 +25,7 @@ from peer.errors import ConfigError, Refusal
 from peer.net.identity import SIGNATURE_BYTES, Identity, verify
 from peer.net.join_link import JoinLink
 from peer.net.records.summary import RoundLimits
-from peer.net.records.token_count import MAX_TOKENS, MIN_ROUNDS
+from peer.net.records.token_count import MAX_TOKENS, MIN_ROUNDS, bound_weight
 from peer.net.tickets import NO_TICKET, SECRET_BYTES, make_ticket
 from peer.net.version_skew import describe_unknown_format
 from peer.run.amendment import Amendment
@@ -94,6 +94,14 @@ class ExchangeConfig:
     def is_paced(self) -> bool:
         """Whether the run needs every peer's data, so that peers keep pace with each other and wait for absent ones."""
         return self.max_steps_per_sweep is not None
+
+    def work_weight(self, work_per_s: float, max_speed: float = math.inf) -> float:
+        """Return the averaging weight of a peer with the given speed. See `peer.replica.outer_rule`."""
+        return self.cap_weight(math.sqrt(work_per_s), max_speed)
+
+    def cap_weight(self, claimed: float, max_speed: float = math.inf) -> float:
+        """Return the averaging weight that a peer gets for the weight that it reports, given `Run.max_speed`."""
+        return 1.0 if self.equal_weights else min(bound_weight(claimed), math.sqrt(max_speed))
 
 
 @dataclass(frozen=True)

@@ -261,6 +261,7 @@ def find_later_round(view: SwarmView) -> int | None:
         theirs = group.summary
         is_later = _count_lead(view, group) > 0 and _is_in_time(view, group, groups) and not theirs.is_final
         would_average = view.can_average(replace(own, round=theirs.round), theirs) and not _is_leap(view, group)
+        would_average &= 2 * theirs.tokens >= own.tokens  # All work of a young model is recent.
         if is_later and theirs.tokens <= own.tokens and (would_average or _is_left_out(view, group)):
             return theirs.round
     return None

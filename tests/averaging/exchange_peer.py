@@ -104,7 +104,7 @@ class ExchangePeer:
 def disable_clipping(*peers: ExchangePeer) -> None:
     """Make the peers apply deltas of any size in full."""
     for peer in peers:
-        peer.averager._deltas._clipper.clip = lambda *_: {}  # type: ignore[method-assign]
+        peer.averager._deltas._clipper.clip = lambda norms, sizes, model_rms: dict.fromkeys(norms, 1.0)  # type: ignore[method-assign]
 
 
 def shared_weights(shapes: dict[str, tuple[int, ...]]) -> Tensors:

@@ -49,10 +49,10 @@ def test_a_single_conflict_decides_nothing() -> None:
 
 
 def test_a_minority_cannot_move_the_median_report_beyond_the_others() -> None:
-    honest = [Report(10 + index, 1000 + index, False, 30.0 + index) for index in range(3)]
-    for lie in (Report(0, 0, True, 1e-3), Report(10**9, 10**18, True, 1e9)):
+    honest = [Report(10 + index, False, 30.0 + index) for index in range(3)]
+    for lie in (Report(0, True, 1e-3), Report(10**9, True, 1e9)):
         found = median_report([*honest, lie, lie])
-        assert found.round in (10, 11, 12) and found.tokens in (1000, 1001, 1002)
+        assert found.round in (10, 11, 12)
         assert found.lag_s in (30, 31, 32) and not found.is_done
 
 

@@ -62,6 +62,7 @@ _TEXTS = st.text(max_size=9) | st.sampled_from(("", "x" * 200, "\0", "\x1b[2J", 
 _DRAWN = {
     FieldDescriptor.CPPTYPE_UINT32: _NUMBERS,
     FieldDescriptor.CPPTYPE_UINT64: _NUMBERS | st.sampled_from((2**63, 2**64 - 1)),
+    FieldDescriptor.CPPTYPE_INT64: _NUMBERS | st.sampled_from((-1, -(2**63), 2**63 - 1)),
     FieldDescriptor.CPPTYPE_BOOL: st.booleans(),
     FieldDescriptor.CPPTYPE_DOUBLE: _FLOATS | st.sampled_from((1e308, 5e-324)),
     FieldDescriptor.CPPTYPE_FLOAT: _FLOATS,

@@ -49,6 +49,7 @@ async def start_donor(swarm: MemorySwarm, state: State) -> FakeDonor:
     """Serve a state as the peer "eve", which does not train."""
     donor = FakeDonor(swarm.hub, "eve", 0, state.round, swarm.run)
     vars(donor.state).update(vars(state))
+    donor.round_tokens = 0
     await donor.start()
     return donor
 
@@ -82,7 +83,8 @@ async def test_a_donor_that_lies_about_its_loss_is_measured_and_rejected(swarm: 
     state = saved_state(swarm, "ann")
     assert state.validation
     junk = {name: weight.flip(0) for name, weight in state.anchor.items()}
-    await start_donor(swarm, replace(state, weights=junk, validation=Validation(0.1, 10, state.validation.dataset)))
+    forged = replace(state, round=20, counter=state.counter.add("eve", state.tokens))  # A loss alone has no effect.
+    await start_donor(swarm, replace(forged, weights=junk, validation=Validation(0.1, 10, state.validation.dataset)))
     await swarm.join("ann", rounds=3)
     assert {(each["replaced"], each["reason"]) for each in swarm.events("ann", "state-decision")} == {(False, "worse")}
     assert losses(swarm, "ann")[-1] < 1.05 * state.validation.loss

@@ -60,6 +60,8 @@ VALUES: dict[int, st.SearchStrategy[Any]] = {
     FieldDescriptor.TYPE_BOOL: st.booleans(),
     FieldDescriptor.TYPE_UINT32: st.integers(0, 16) | st.integers(0, 2**32 - 1),
     FieldDescriptor.TYPE_UINT64: st.integers(0, 16) | st.integers(0, 10**9) | st.integers(0, 2**64 - 1),
+    FieldDescriptor.TYPE_FIXED32: st.integers(0, 2**32 - 1),
+    FieldDescriptor.TYPE_SINT64: st.integers(0, 10**9) | st.integers(-(2**63), 2**63 - 1),
     FieldDescriptor.TYPE_FLOAT: st.floats(width=32),
     FieldDescriptor.TYPE_DOUBLE: st.floats(0, 10) | st.floats(0, 1e12) | st.floats(),
     FieldDescriptor.TYPE_STRING: st.sampled_from(["", "shared", "busy"]) | st.text(max_size=20),

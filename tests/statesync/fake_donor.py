@@ -63,6 +63,7 @@ class FakeDonor:
         self.members = MemberList(self.network, run)
         self.serve_run(run)
         self.served = 0
+        self.round_tokens = ROUND_TOKENS
         self.fault: Fault = no_fault
 
     def serve_run(self, run: Run) -> None:
@@ -86,7 +87,8 @@ class FakeDonor:
 
     def _count_work(self) -> None:
         """Give the model the work of the round that a test has set."""
-        self.state.counter = counter_of(max(self.state.tokens, ROUND_TOKENS * (1 + self.state.round)))
+        if (tokens := self.round_tokens * (1 + self.state.round)) > self.state.tokens:
+            self.state.counter = counter_of(tokens)
 
     async def serve(self, stream: IncomingStream) -> None:
         """Answer a request."""

@@ -21,11 +21,12 @@ from peer.membership.member_list import MemberList
 from peer.net.memory_network import MemoryNetwork
 from peer.net.records.member import Claims
 from peer.net.records.summary import StateSummary
-from peer.replica.outer_rule import SwarmSpeeds
+from peer.replica.outer_rule import MAX_SPEED_RATIO, SwarmSpeeds
 from peer.run.amendment import Amendment
 from peer.run.organizer import with_finish, with_rounds, with_tokens
 from peer.run.schedule import ScheduleConfig
 from tests.lm.join_command import start
+from tests.support.false_claims import counter_of
 from tests.support.manual_replica import ManualReplica
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
 
@@ -89,9 +90,9 @@ def test_the_budget_is_spent_and_the_decay_complete_at_any_speed(step_s: float, 
     run = tiny_run(inner_steps=None, round_seconds=120.0).with_length(50 * 128 * peers, None, None)
     replica, rates = ManualReplica(run, {"w": torch.zeros(1)}), []
     clock = replica.clock
-    clock.others_per_s = (peers - 1) * 128 / step_s
     while not clock.has_run_ended:
         replica.now_s += step_s
+        replica.count_exchange(counter_of((peers - 1) * 128 * replica.state.step), [0], 1)
         replica.step(work=128)
         if clock.round_is_over:
             replica.end_round()
@@ -126,7 +127,7 @@ def test_peers_agree_on_the_step_size_of_a_swarm_whatever_their_own_speed() -> N
 
 
 def test_the_false_speed_of_a_minority_at_most_doubles_the_learning_rate() -> None:
-    assert math.sqrt(SwarmSpeeds.of(100, [*[100] * 5, 1e12, 1e12], 7).slowdown) == 2
+    assert math.sqrt(SwarmSpeeds.of(100, [*[100] * 5, 1e12, 1e12], 7, max_ratio=MAX_SPEED_RATIO).slowdown) == 2
 
 
 def test_a_short_duration_keeps_a_warm_up() -> None:
