@@ -59,6 +59,7 @@ class Matchmaker:
         self._exchanges = exchanges
         self._random = generator
         self._uploads: deque[tuple[bool, float]] = deque(maxlen=RECENT_EXCHANGES)  # whether to an auxiliary peer; bytes
+        self._share = AMPLE_SHARE
 
     def choose(self, pacer: Pacer) -> Member | Refusal:
         """Return the next partner, or the reason why there is none.
@@ -73,6 +74,9 @@ class Matchmaker:
             return self._choose_among(neighbors, own, max_lag)
         is_trusted = any(self._stats.trust.is_trusted(each.peer_id) for each in auxiliaries)
         share = LIMITED_SHARE if pacer.is_upload_limited and is_trusted else AMPLE_SHARE
+        if share < self._share:  # Making up for the higher share would leave them without exchanges for many rounds.
+            self._uploads.clear()
+        self._share = share
         is_due = sum((is_auxiliary - share) * size_bytes for is_auxiliary, size_bytes in self._uploads) <= 0
         if is_due or not neighbors:
             partner = self._choose_among(auxiliaries, own, max_lag)

@@ -95,12 +95,13 @@ class ExchangeConfig:
         """Whether the run needs every peer's data, so that peers keep pace with each other and wait for absent ones."""
         return self.max_steps_per_sweep is not None
 
-    def work_weight(self, work_per_s: float, max_speed: float = math.inf) -> float:
+    def work_weight(self, work_per_s: float, amended_max_speed: float | None = None) -> float:
         """Return the averaging weight of a peer with the given speed. See `peer.replica.outer_rule`."""
-        return self.cap_weight(math.sqrt(work_per_s), max_speed)
+        return self.cap_weight(math.sqrt(work_per_s), amended_max_speed)
 
-    def cap_weight(self, claimed: float, max_speed: float = math.inf) -> float:
-        """Return the averaging weight that a peer gets for the weight that it reports, given `Run.max_speed`."""
+    def cap_weight(self, claimed: float, amended_max_speed: float | None = None) -> float:
+        """Return the averaging weight that a peer gets for the weight that it reports."""
+        max_speed = amended_max_speed or self.max_speed or math.inf
         return 1.0 if self.equal_weights else min(bound_weight(claimed), math.sqrt(max_speed))
 
 

@@ -349,7 +349,8 @@ class StateReplacer:
         theirs = group.summary
         state.round = theirs.round
         # The holders have trained on during the download. Averaging closes that gap, so it counts as recent work.
-        state.settled_tokens = state.tokens - max(theirs.tokens - state.tokens, min(theirs.recent_tokens, state.tokens))
+        gap_tokens = max(0, theirs.tokens - state.tokens)
+        state.settled_tokens = min(state.tokens - gap_tokens, max(0, theirs.tokens - theirs.recent_tokens))
         # The start bounds all later claims, so one member must not be able to move it.
         state.start_s = own.start_s if group.sole_trainer and not view.needs_state else theirs.start_s
         # The holders may have ended their loops early, and this peer must not resume training on their final model.

@@ -24,6 +24,7 @@ from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
 from peer.errors import OutOfMemory, ProtocolError
 from peer.lm.optim.config import InnerConfig
+from peer.net.records.summary import CLEAR_MARGIN
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.checkpoints.checkpointer import Checkpointer
 from peer.replica.outer_step import outer_step
@@ -33,8 +34,9 @@ from peer.replica.state import SCALARS, State, Tensors
 from peer.replica.validator import Validator
 from peer.replica.weights_view import WeightsView
 from peer.run.definition import OuterConfig, Run
-from peer.statesync.replacement import Group
+from peer.statesync.replacement import Cause, Challenger
 from peer.statesync.replacer import StateReplacer
+from peer.statesync.swarm_view import Group
 from peer.system.event_log import EventLog
 from peer.system.home import Home
 from tests.support.false_claims import claim
@@ -324,12 +326,12 @@ def test_a_donors_state_is_adopted_only_after_it_has_been_measured(optimizer: st
     donor = Peer(optimizer, seed=8)
     claim(donor.replica, 50, 10**6)
     served = on_host(donor.replica.capture())
-    group = Group(frozenset({"ben", "cat"}), donor.replica.summary)
+    ahead = Challenger(Group(frozenset({"ben", "cat"}), donor.replica.summary), Cause.MORE_WORK, CLEAR_MARGIN)
     actions = []
 
     def prepare() -> tuple[Peer, Callable[[], object]]:
         peer = Peer(optimizer, offloaded)
-        return peer, lambda: actions.append(peer.replacer.consider(replace(served), group).replaces)
+        return peer, lambda: actions.append(peer.replacer.consider(replace(served), ahead).replaces)
 
     assert set(outcomes(prepare)) == {"before"}
     assert actions[0] and actions[-1] and set(actions[1:-1]) == {False}

@@ -263,7 +263,7 @@ async def test_slow_joiner_at_a_later_round_adopts_the_model_of_returning_daemon
     last_round = max(end.round for end in (await swarm.stop()).values())
     before = {name: len(swarm.events(name, "round")) for name in names}
     swarm.join("new")
-    await swarm.train(last_round + 6, "new")
+    await swarm.train(last_round + 8, "new")  # clearly beyond `max_lag`
     alone = losses(swarm, "new")[-1]
     assert alone > 1.15 * trained
     for name in names:
