@@ -2,11 +2,11 @@
 
 Work is the count that travels with the weights (`peer.net.records.work_counter`). Peers whose counts and rounds are
 close hold the same model, and average. Of any other two models, the holders of the one with less work download the
-other, and measure both on data that its donors cannot know. Neither rounds nor the number of holders choose the winner.
+other, and measure both on data that its donors cannot know. Neither a later round nor a majority makes up for work.
 
 A count is a claim, so the fewer members vouch for it, the lower the loss has to be (`_find_margin`). In particular,
 peers that train together accept neither a higher loss nor an earlier round from one member. Such a member moves on to
-their round instead (`find_later_round`).
+their round instead (`find_later_round`). A peer without `eval_fn` has only the checks that need no loss.
 
 A model is given up for one without more work only if it is unusable, rolled back or rejected by the others, or if the
 run has ended on another (`Cause`).
@@ -101,16 +101,16 @@ def _find_cause(view: SwarmView, group: Group) -> Cause | None:
     """Return why a group's model would replace this peer's if its claims were true."""
     own = view.own
     theirs = group.summary
-    if own.weights == "trained" and view.needs_state:
-        return Cause.ROLLBACK
-    if own.weights != theirs.weights or own.generation < view.generation:
+    if own.generation < view.generation:
+        return Cause.ROLLBACK if own.weights == "trained" else Cause.UNTRAINED
+    if own.weights != theirs.weights:  # These are statuses: one of the two models is untrained or unusable.
         return Cause.UNTRAINED if view.needs_state else None
     is_same_model = view.can_average(own, theirs)
     if theirs.is_final and (is_same_model or view.progress(own) >= 1):
         return Cause.FINAL
     needs_download = not is_same_model or _is_out_of_reach(view, group)
-    # The hash decides between initial weights that have been trained equally little.
-    if needs_download and (theirs.tokens, own.init_hash) > (own.tokens, theirs.init_hash):
+    wins_tie = theirs.tokens == own.tokens and theirs.init_hash < own.init_hash  # Either initial weights will do.
+    if needs_download and (theirs.tokens > own.tokens or wins_tie):
         return Cause.UNTRAINED if view.needs_state else Cause.MORE_WORK
     if _is_left_out(view, group) and view.is_rejected_by(group):
         return Cause.REJECTED
@@ -240,7 +240,7 @@ def decide_replacement(view: SwarmView, challenger: Challenger, new_tokens: int,
     details = {
         Cause.UNTRAINED: "this peer had no trained weights",
         Cause.REJECTED: f"the others have found this peer's model worse, or have no eval_fn to verify it; {evidence}",
-        Cause.FINAL: "most peers have ended on this model",
+        Cause.FINAL: "the run has ended on this model",
     }
     return Decision(True, cause, details.get(cause, evidence))
 
@@ -261,7 +261,8 @@ def find_later_round(view: SwarmView) -> int | None:
         theirs = group.summary
         is_later = _count_lead(view, group) > 0 and _is_in_time(view, group, groups) and not theirs.is_final
         would_average = view.can_average(replace(own, round=theirs.round), theirs) and not _is_leap(view, group)
-        would_average &= 2 * theirs.tokens >= own.tokens  # All work of a young model is recent.
+        # Early in a run, any two counts are close. Averaging with under half of the work would only dilute this model.
+        would_average &= theirs.tokens >= own.tokens / 2
         if is_later and theirs.tokens <= own.tokens and (would_average or _is_left_out(view, group)):
             return theirs.round
     return None

@@ -338,8 +338,9 @@ class StateReplacer:
         if decision.replaces and is_unverified and not view.amendment.access.is_invitation_only:
             logger.warning(
                 "the model and the round of peer %s cannot be verified, and no other peer confirms them; if you do "
-                "not trust that peer, use an invitation-only run",
+                "not trust that peer, use an invitation-only run%s",
                 min(group.holders)[:8],
+                "" if view.can_measure else ", or give the optimizer an eval_fn",
             )
         return decision
 
@@ -372,8 +373,8 @@ class StateReplacer:
             costs.append(f"has a higher loss ({losses.donor:.3f}, compared with {losses.own:.3f})")
         cost = f"model {' and '.join(costs)}. The old one is the checkpoint 'replaced' until the next replacement"
         if is_worse or lost_tokens > before.own.recent_tokens:
-            advice = f"peer export OUT --checkpoint replaced{self._home.option} (or see: peer status --checkpoints)"
-            self._log(Alarm("model-replaced", True, f"this peer's new {cost}; to keep it, run: {advice}"))
+            advice = f"to keep it, copy the folder that is listed by: peer status --checkpoints{self._home.option}"
+            self._log(Alarm("model-replaced", True, f"this peer's new {cost}; {advice}"))
             self._is_alarm_on = True
         elif self._is_alarm_on:
             self._log(Alarm("model-replaced", False, "the checkpoint 'replaced' now holds a later model"))

@@ -188,7 +188,7 @@ def test_a_peer_that_loses_a_fork_or_gets_a_higher_loss_is_told_where_its_model_
 ) -> None:
     ann = MeasuringPeer(3.0)
     assert ann.consider(loss, counter) == "more-work"
-    assert [isinstance(each, Alarm) and "--checkpoint replaced" in each.detail for each in ann.events] == [
+    assert [isinstance(each, Alarm) and "checkpoint 'replaced'" in each.detail for each in ann.events] == [
         True
     ] * is_told
 
