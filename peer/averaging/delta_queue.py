@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from statistics import fmean
 from typing import NamedTuple
 
-from peer.averaging.clipping import DeltaClipper, FastPartners
+from peer.averaging.clipping import FIRST_RADIUS, DeltaClipper, FastPartners
 from peer.averaging.delta import DeltaSample
 from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
@@ -33,6 +33,9 @@ MIN_MEASURED_PULL = 1e-6
 
 MIN_COUNTED_SHARE = 0.1
 """A delta brings the partner's work unless clipping and distrust leave less than this fraction of it."""
+
+MAX_SLOW_PULL = 1 / 3
+"""A partner with a smaller pull has under a quarter of this peer's speed."""
 
 MAX_UNMEASURED = 32
 """Number of consecutive deltas without a gradient after which the user is warned."""
@@ -152,7 +155,11 @@ class DeltaQueue:
         results = [each.clip(delta.norms, delta.layout.sizes, model_rms) for each in clippers]
         factors = {name: max(each[name] for each in results) for name in delta.norms}
         delta.scale_(factors)
-        if trust.is_trusted(exchange.partner):
+        # A slow partner that is far away has yet to follow this peer. If this peer's radius grew first, it would be
+        # pulled back to that partner, and lose its work.
+        is_far = delta.norm > FIRST_RADIUS * model_rms * math.sqrt(delta.layout.sizes.total())
+        is_trailing = is_far and exchange.pull < MAX_SLOW_PULL and not self._replica.is_auxiliary
+        if trust.is_trusted(exchange.partner) and not is_trailing:
             for clipper in clippers:
                 clipper.record(exchange.partner, delta.norms, delta.layout.sizes, model_rms)
         return fmean(factors.values(), [delta.layout.sizes[name] for name in factors])
