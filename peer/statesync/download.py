@@ -72,6 +72,7 @@ class Download:
         self._can_mix = can_mix
         self.headers: dict[str, StateHeader] = {}
         self.received_bytes = 0
+        self._middle_counters: dict[str, WorkCounter] = {}  # keyed by the id of the donor
         # Maps the index of each block in transit to the time at which it was first requested.
         self._requested_s: dict[int, float] = {}
 
@@ -104,6 +105,9 @@ class Download:
     def state(self, donor: Member) -> State:
         """Return the state in the complete file, as described by a donor's header. This reads the frozen parameters.
 
+        The donors train on during a download, so the state has the work of its middle block, if that has arrived in
+        this attempt.
+
         Raises:
             ProtocolError: If the frozen parameters do not match their hash, or if the header is malformed.
         """
@@ -111,6 +115,7 @@ class Download:
         state = self.file.map()
         if not self._layout.skips_frozen and header.init_hash[64:] != hash_frozen(state):
             raise ProtocolError("init-hash", "the donor's frozen parameters do not match the run")
+        counter = self._middle_counters.get(self.file.sources[len(self._layout.blocks) // 2].donor)
         origin = parse_projection(header.origin) if header.origin else ()
         return replace(
             state,
@@ -118,7 +123,7 @@ class Download:
             init_hash=header.init_hash,
             generation=header.generation,
             origin=origin,
-            counter=WorkCounter.from_wire(header.counter),
+            counter=counter or WorkCounter.from_wire(header.counter),
         )
 
     async def _call(self, donor: Member) -> None:
@@ -183,6 +188,8 @@ class Download:
         answer = await _expect_answer(stream, IDLE_TIMEOUT_S)
         if not answer.HasField("block_header"):
             raise ProtocolError("malformed", "the donor sent a block without its header")
+        if answer.block_header.HasField("counter"):
+            self._middle_counters[donor.peer_id] = WorkCounter.from_wire(answer.block_header.counter)
         await receive_fragments(stream, append, sizes[index], MIN_FRAME_BYTES)
         if len(payload) < sizes[index]:
             raise Unreachable("the donor ended the stream early")

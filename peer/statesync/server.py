@@ -235,7 +235,8 @@ class StateServer:
                 payload = await asyncio.to_thread(self._encode, layout, state, index)
             if snapshot is None and self._replica.status.revision != revision:
                 return  # The state has been replaced. The reader reconnects and checks the new header.
-            await stream.send(Message(block_header=BlockHeader(round=state.round)), IDLE_TIMEOUT_S)
+            counter = state.counter.to_wire() if index == len(layout.blocks) // 2 else None
+            await stream.send(Message(block_header=BlockHeader(round=state.round, counter=counter)), IDLE_TIMEOUT_S)
             await self._send_fragments(stream, payload)
             yield len(payload)
 

@@ -283,10 +283,12 @@ class BlockRequest(_message.Message):
     def __init__(self, index: _Optional[int] = ...) -> None: ...
 
 class BlockHeader(_message.Message):
-    __slots__ = ("round",)
+    __slots__ = ("round", "counter")
     ROUND_FIELD_NUMBER: _ClassVar[int]
+    COUNTER_FIELD_NUMBER: _ClassVar[int]
     round: int
-    def __init__(self, round: _Optional[int] = ...) -> None: ...
+    counter: WorkCounter
+    def __init__(self, round: _Optional[int] = ..., counter: _Optional[_Union[WorkCounter, _Mapping]] = ...) -> None: ...
 
 class WitnessRequest(_message.Message):
     __slots__ = ("seed", "blocks", "exact", "skip_frozen")
