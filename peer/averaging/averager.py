@@ -309,6 +309,7 @@ class Averager:
         Slices are chosen only now, so that they are not blocked by a partner that is distant or unreachable.
         """
         exchange.is_relayed = is_relayed
+        exchange.revision = self._replica.status.revision
         free = self._open.slices_for(exchange.partner)
         quota = self._open.slice_quota(exchange.partner, [each for each in self._open if each is not exchange])
         if not (count := min(1 + self.pacer.affordable_slices, self.pacer.max_offer(len(free), self._rtt_s), quota)):
@@ -342,11 +343,14 @@ class Averager:
         exchange.retry_after_s = answer.retry_after_ms / 1000
         exchange.declined = check_answer(offer, answer)
         if exchange.declined is None:
+            is_current = exchange.revision == self._replica.status.revision
             is_free = set(answer.slices) <= set(self._open.free_slices(except_for=[exchange]))
             protocol = self._begin(exchange, answer, offer.summary.work_weight, answer.work_weight)
             protocol.partner_work = WorkCounter.from_wire(answer.counter)
             self.pacer.record_offer(len(answer.slices))
-            if not is_free:  # Another offer has taken the slices in the meantime.
+            if not is_current:  # The partner has accepted a model that has been replaced or rolled back since.
+                exchange.abandon()
+            elif not is_free:  # Another offer has taken the slices in the meantime.
                 exchange.abandon(BUSY)
 
     # ------------------------------------------------------------------ as responder

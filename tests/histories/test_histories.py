@@ -38,7 +38,7 @@ AUXILIARY_SEEDS = range(FIRST_AUXILIARY_SEED, FIRST_AUXILIARY_SEED + 40)
 LARGE_SEEDS = [FIRST_LARGE_SEED + each for each in (0, 4, 5, 2, 11)]
 """Two partitions, a rollback, intruders, and the loss of a third of the swarm."""
 
-SLOW_SEEDS = {*HONEST_SEEDS[:100], *DISHONEST_SEEDS[:18], *AUXILIARY_SEEDS[:20], *LARGE_SEEDS[1:3]}
+SLOW_SEEDS = {*HONEST_SEEDS[:100], 111, *DISHONEST_SEEDS[:18], *AUXILIARY_SEEDS[:20], *LARGE_SEEDS[1:3]}
 """The seeds that CI runs for every change. It runs the others on its schedule."""
 
 PLAIN_SEEDS = [794, 850, 997, 1395, 1434, 1438, 1666, 1755, 2407, 3069, 3168, 3505, 3720, 4261]
