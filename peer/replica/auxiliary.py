@@ -155,7 +155,7 @@ class AuxiliaryReplica(Replica):
     def fallback(self) -> Fallback | None:
         """The model to return to, or None if the present one does not rest on the word of one member."""
         saved = self.state.extra.get(FALLBACK_KEY)
-        return Fallback(saved[0], saved[1], saved[-1]) if saved else None
+        return Fallback(saved[0], saved[1], saved[-1]) if saved else None  # 0.7.0 also saved a count.
 
     def back_up(self, sole_source: str | None = None) -> None:
         """Keep the weights, unless they already rest on the word of `sole_source`. See `Replica.back_up`."""
