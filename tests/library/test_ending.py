@@ -275,7 +275,8 @@ async def test_models_that_start_from_zero_exchange_before_their_first_step(tmp_
 
 async def test_a_peer_keeps_its_weights_if_a_partner_turns_hostile_in_the_final_averaging(tmp_path: Path) -> None:
     messages = collect_messages()
-    _, (ann, eve) = start(tmp_path, "ann eve")
+    # Eve's pause would otherwise make her so light that clipping alone stops her.
+    swarm, (ann, eve) = start(tmp_path, "ann eve", replace(RUN, exchange=replace(RUN.exchange, equal_weights=True)))
     ann.options["eval_fn"] = lambda: batch_loss(ann.model, 0)
     eve.may_step = lambda: ann.round < RUN.rounds - 1 or ann.phase == "finishing"
     await ann.until(lambda: ann.phase == "finishing")
@@ -284,7 +285,7 @@ async def test_a_peer_keeps_its_weights_if_a_partner_turns_hostile_in_the_final_
     await results(ann, eve)
     assert any("keeps its own weights" in each for each in messages)
     assert ann.events("validation")[-1]["loss"] < 0.5  # Guessing has a loss of 0.69.
-    loaded = checkpoint.load(ann.home.path, RUN.run_id)
+    loaded = checkpoint.load(ann.home.path, swarm.run.run_id)
     assert loaded is not None
     assert_close(loaded.state.weights, {name: ann.model.state_dict()[name] for name in loaded.state.weights})
 
