@@ -36,6 +36,12 @@ jobs:
           path: /var/cache/pip
           key: pip-${{ runner.os }}-${{ hashFiles('constraints.txt') }}
           restore-keys: pip-${{ runner.os }}-
+      # .ci/run installs `docker compose` from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+          generate-run-shell: false
       - run: .ci/run ${{ inputs.targets }}
       - name: Check that torch is the CPU build
         run: .venv/bin/python -c "import torch; assert torch.version.cuda is None"

@@ -18,8 +18,8 @@ from pathlib import Path
 
 import psutil
 
-NEEDED = ("dockerd", "docker", "docker-compose", "mmdebstrap", "prometheus")
-INSTALL = "apt-get install --no-install-recommends docker.io docker-compose mmdebstrap prometheus"
+NEEDED = ("dockerd", "docker", "mmdebstrap", "prometheus")
+INSTALL = "apt-get install --no-install-recommends docker.io mmdebstrap prometheus"
 MEMORY_BYTES = 8 << 30
 """Free memory required for images, volumes, and daemons of 0.6 GB each."""
 
@@ -42,6 +42,8 @@ def missing() -> str | None:
     absent = [name for name in NEEDED if shutil.which(name) is None]
     if absent:
         return f"{', '.join(absent)} not found: {INSTALL}"
+    if subprocess.run(["docker", "compose", "version"], capture_output=True).returncode:
+        return "`docker compose` not found: install that plugin, as .ci/run does with micromamba"
     if psutil.virtual_memory().available < MEMORY_BYTES:
         return f"less than {MEMORY_BYTES / 1e9:.1f} GB of memory are free"
     return None
@@ -55,9 +57,8 @@ class Engine:
         self.environment = {**os.environ, "DOCKER_HOST": f"unix://{folder}/sock"}
 
     def docker(self, *arguments: str, **options: str) -> str:
-        """Run docker, or docker-compose if that is the first argument, and return its output."""
-        command = arguments if arguments[0] == "docker-compose" else ("docker", *arguments)
-        return call(*command, environment=self.environment | options)
+        """Run docker with additional environment variables, and return its output."""
+        return call("docker", *arguments, environment=self.environment | options)
 
     def within(self, *command: str) -> list[str]:
         """Return a command that runs on the engine's network."""

@@ -30,9 +30,9 @@ class Swarm:
         self.docker, self._engine, self._over, self._run = engine.docker, engine, over, run
 
     def compose(self, *words: str) -> str:
-        """Call docker-compose."""
+        """Call `docker compose`."""
         files = ("-f", str(COMPOSE / "compose.yaml"), "-f", str(self._over))
-        return self.docker("docker-compose", *files, "--profile", "watch", *words, RUN=str(self._run))
+        return self.docker("compose", *files, "--profile", "watch", *words, RUN=str(self._run))
 
     def up(self, peers: int, *more: str, services: Sequence[str] = SERVICES) -> None:
         """Start services. `peers` is the number of peers in addition to the slow one."""
