@@ -35,7 +35,8 @@ gc.set_threshold(20_000)  # The default makes the collector scan the objects of 
 # for subprocesses started by tests
 os.environ["OMP_NUM_THREADS"] = "1"
 if "TWIN_LOG" not in os.environ:  # otherwise they inherit the second device
-    os.environ["PYTHONPATH"] = str(Path(__file__).parent / "support" / "same_priority")
+    paths = [str(Path(__file__).parent / "support" / "same_priority"), os.environ.get("PYTHONPATH")]
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
 os.environ["HF_HUB_OFFLINE"] = "1"
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise each of them compiles peerloom again
 for number in (signal.SIGHUP, signal.SIGINT):  # ignored under nohup and in background jobs
