@@ -25,6 +25,7 @@ from peer.optimizer import Optimizer
 from peer.sampler import derive_seed
 from peer.scheduler import Scheduler, can_follow
 from peer.swarm import Swarm, abort, reopen
+from peer.system.signals import release_warning_signal
 
 LOSS_NAMES = ("val_loss", "val/loss", "valid_loss", "validation_loss", "loss")
 """Names under which ``validation_step`` may log or return its loss, in order of preference."""
@@ -92,6 +93,9 @@ class _Hooks:
         self._changes.set(loop, "min_epochs", None)
         self._changes.set(loop.epoch_loop, "max_steps", -1)
         self._changes.set(loop.epoch_loop, "min_steps", None)
+        cluster = trainer._accelerator_connector.cluster_environment
+        if getattr(cluster, "auto_requeue", False):  # Lightning requeues the job, and the peer saves on its SIGTERM.
+            release_warning_signal(cluster.requeue_signal)
         logger.info("training until the run ends")
 
     def on_train_start(self, trainer: Any, module: Any) -> None:

@@ -9,13 +9,18 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn, TypeVar
+from weakref import WeakSet
 
 T = TypeVar("T")
 
-SHUTDOWN_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-"""Signals that request a shutdown: SIGINT (Ctrl-C), SIGTERM (`kill`, service managers) and SIGHUP (closed terminal)."""
+WARNING_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
+"""Signals with which a scheduler such as Slurm announces that a job is about to end."""
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *WARNING_SIGNALS)
+"""All signals on which a peer saves and leaves: Ctrl-C, `kill`, a closed terminal, and a scheduler's warnings."""
 
 FORCED_STATUS = 130
 
@@ -28,12 +33,15 @@ This is needed because the `timeout` command signals both the process and its pr
 WORKER_THREADS = ("training", "loading", "logging", "data ")
 """Name prefixes of threads that may still be running when the process exits."""
 
+_delaying_handlers: WeakSet[Callable[..., object]] = WeakSet()
+
 
 class Interrupts:
     """Context manager that counts shutdown signals instead of exiting.
 
-    This class must be used from the main thread. SIGHUP is counted at most once, because both the terminal and the
-    shell send it when the terminal is closed. Under nohup, SIGHUP is ignored.
+    This class must be used from the main thread. Only Ctrl-C raises the count above one, because the other
+    signals repeat without anyone being impatient: the terminal and the shell both send SIGHUP, and Slurm and torchrun
+    both send SIGTERM. Under nohup, SIGHUP is ignored.
 
     Args:
         on_interrupt: Callback that is invoked with the updated signal count each time the count increases.
@@ -42,12 +50,11 @@ class Interrupts:
     """
 
     def __init__(
-        self, on_interrupt: Callable[[int], None] | None = None, signals: Sequence[signal.Signals] = SHUTDOWN_SIGNALS
+        self, on_interrupt: Callable[[int], None] | None = None, signals: Sequence[signal.Signals] = STOP_SIGNALS
     ) -> None:
         self.count = 0
         self._on_interrupt = on_interrupt
         self._signals = signals
-        self._without_hangups = 0
         self._before: dict[signal.Signals, Any] = {}
 
     def __enter__(self) -> Interrupts:
@@ -61,12 +68,10 @@ class Interrupts:
             signal.signal(number, before)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        self._without_hangups += number != signal.SIGHUP
-        count = max(1, self._without_hangups)
-        if count > self.count:
-            self.count = count
+        if not self.count or number == signal.SIGINT:
+            self.count += 1
             if self._on_interrupt is not None:
-                self._on_interrupt(count)
+                self._on_interrupt(self.count)
 
 
 def interrupt_main_thread(count: int) -> NoReturn:
@@ -102,7 +107,7 @@ def repeating_lost_interrupts() -> Iterator[None]:
 def on_shutdown_signal(leave: Callable[[], object]) -> Iterator[None]:
     """Call `leave` on the running event loop when a shutdown signal arrives.
 
-    A second signal terminates the process immediately.
+    After that, Ctrl-C terminates the process immediately.
     """
     import asyncio  # Imported lazily to keep the startup of every command fast.
 
@@ -157,7 +162,8 @@ def defer_interrupt() -> Iterator[None]:
 def delay_termination(leave: Callable[[Callable[[], None]], object], number: int = signal.SIGTERM) -> Iterator[None]:
     """Context manager that lets a peer leave before a signal takes its usual effect, such as ending the process.
 
-    It does nothing outside the main thread, or if the program ignores the signal.
+    It does nothing outside the main thread, or if the program ignores the signal. Nor does it replace the program's
+    handler for one of the `WARNING_SIGNALS`, which may have a purpose other than stopping.
 
     Args:
         leave: Function that is called in a new thread when the signal arrives, because the main thread may be in the
@@ -167,7 +173,7 @@ def delay_termination(leave: Callable[[Callable[[], None]], object], number: int
     from peer.system import runtime
 
     previous = signal.getsignal(number)
-    if runtime.current().thread_id() != threading.main_thread().ident or previous in (None, signal.SIG_IGN):
+    if runtime.current().thread_id() != threading.main_thread().ident or not _may_handle(number):
         yield
         return
     pid = os.getpid()
@@ -191,6 +197,7 @@ def delay_termination(leave: Callable[[Callable[[], None]], object], number: int
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
 
+    _delaying_handlers.add(handle)
     signal.signal(number, handle)
     try:
         yield
@@ -199,6 +206,25 @@ def delay_termination(leave: Callable[[Callable[[], None]], object], number: int
         is_main = threading.current_thread() is threading.main_thread()
         if is_main and signal.getsignal(number) is handle and not is_received.is_set():
             signal.signal(number, previous)
+
+
+def release_warning_signal(number: int) -> None:
+    """Undo `delay_termination` for a warning signal, for a framework that only handles signals without a handler."""
+    if number in WARNING_SIGNALS and signal.getsignal(number) in _delaying_handlers:
+        signal.signal(number, signal.SIG_DFL)
+
+
+def _may_handle(number: int) -> bool:
+    handler = signal.getsignal(number)
+    if number not in WARNING_SIGNALS:
+        return handler not in (None, signal.SIG_IGN)
+    if handler != signal.SIG_DFL:
+        return handler in _delaying_handlers
+    # Python does not know of handlers that C code has installed, such as that of `faulthandler.register`.
+    with suppress(OSError, IndexError):
+        caught = int(Path("/proc/self/status").read_bytes().split(b"SigCgt:")[1].split()[0], 16)
+        return not caught & (1 << (number - 1))
+    return True
 
 
 def has_worker_threads() -> bool:

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from peer.system.signals import (
-    SHUTDOWN_SIGNALS,
+    STOP_SIGNALS,
     Interrupts,
     interrupt_main_thread,
     on_shutdown_signal,
@@ -27,9 +27,9 @@ HUP, INT, TERM = signal.SIGHUP, signal.SIGINT, signal.SIGTERM
 
 @pytest.fixture(autouse=True)
 def handlers_are_restored() -> Iterator[None]:
-    before = {number: signal.getsignal(number) for number in SHUTDOWN_SIGNALS}
+    before = {number: signal.getsignal(number) for number in STOP_SIGNALS}
     yield
-    assert {number: signal.getsignal(number) for number in SHUTDOWN_SIGNALS} == before
+    assert {number: signal.getsignal(number) for number in STOP_SIGNALS} == before
 
 
 @pytest.mark.parametrize(
@@ -38,10 +38,12 @@ def handlers_are_restored() -> Iterator[None]:
         ([TERM, INT], [1, 2]),
         ([HUP, HUP], [1]),  # from the shell and from the terminal
         ([INT, HUP], [1]),
-        ([HUP, TERM, TERM], [1, 2]),
+        ([signal.SIGUSR1, signal.SIGUSR1, TERM], [1]),  # a scheduler's warnings, and then the time limit
+        ([signal.SIGUSR2], [1]),
+        ([HUP, TERM, TERM], [1]),  # from Slurm and from torchrun
     ],
 )
-def test_sighup_counts_at_most_once(sent: list[signal.Signals], counts: list[int]) -> None:
+def test_only_ctrl_c_counts_as_a_second_signal(sent: list[signal.Signals], counts: list[int]) -> None:
     noted: list[int] = []
     before = signal.signal(HUP, signal.SIG_DFL)  # the tests may run under nohup
     try:

@@ -38,7 +38,7 @@ from peer.lm.models.lora import LoraConfig
 from peer.lm.models.packing import count_labels
 from peer.lm.training.gradient_accumulation import GradientAccumulator
 from peer.system.cpu import avoid_fragmentation, keep_freed_memory, lower_priority
-from peer.system.signals import SHUTDOWN_SIGNALS
+from peer.system.signals import STOP_SIGNALS
 from peer.system.subprocesses import ChildProcess, ChildProcesses, core_count
 
 LEADER = 0
@@ -218,7 +218,7 @@ def run_worker(workers: WorkerGroup, device: str) -> NoReturn:
     Raises:
         ConfigError: If the device does not exist or has too little memory.
     """
-    for number in SHUTDOWN_SIGNALS:
+    for number in STOP_SIGNALS:
         # Workers ignore the signal, because the leader also receives it and then stops them.
         signal.signal(number, signal.SIG_IGN)
     workers.exit_with_leader()
