@@ -59,7 +59,7 @@ async def _serve(config: Config, flags: dict[str, Any]) -> None:
     from peer.run.amendment_store import AmendmentStore
 
     home = Home(config.home)
-    with home.lock("", ""):
+    with home.lock():
         if home.read_address() and not home.identity_key.exists():
             raise ConfigError(
                 f"'{home.identity_key}' is missing, and all join links name that key. Restore it, or delete "

@@ -34,7 +34,7 @@ from peer.system.cpu import use_one_executor_thread
 from peer.system.home import Home
 from peer.system.progress import heartbeat, log_progress
 from peer.system.runtime import run_in_thread
-from peer.system.signals import defer_interrupt, delay_termination
+from peer.system.signals import WARNING_SIGNALS, defer_interrupt, delay_termination
 from peer.system.tasks import run_until
 from peer.system.units import counted
 
@@ -60,7 +60,8 @@ class Swarm:
     optimizer opens the swarm, and `Optimizer.finish` closes it. Networking runs in a background thread.
 
     A checkpoint is always saved, even after an exception or Ctrl-C. On SIGTERM, and when its terminal is closed, the
-    peer saves and leaves before the signal takes effect.
+    peer saves and leaves before the signal takes effect. It does the same on SIGUSR1 and SIGUSR2, the warnings of a job
+    scheduler, unless the script handles them itself.
 
     Args:
         run: The definition of a run to start, or the join link of a run to join.
@@ -291,14 +292,14 @@ class Swarm:
             raise ConfigError("a swarm can be opened only once; create a new peer.Swarm")
         config, home = self._config, self._home
         use_one_executor_thread(asyncio.get_running_loop())
-        home.create()
-        run = (await self._resolve_run()).with_secret_of(config.link)
-        identity = run.accept_invitation(config.link, home)
-        if config.invitation_only and (is_organizer(home, run) or not run.organizer):
-            await asyncio.to_thread(require_invitations, home, run)
-        endpoint = replace(config.endpoint, secret=run.link().secret)
-        network = self._network or InternetNetwork(identity, home.path, endpoint, config.rate_limits)
         with ExitStack() as stack:
+            stack.enter_context(home.lock())  # Processes that start together must not both create the keys.
+            run = (await self._resolve_run()).with_secret_of(config.link)
+            identity = run.accept_invitation(config.link, home)
+            if config.invitation_only and (is_organizer(home, run) or not run.organizer):
+                await asyncio.to_thread(require_invitations, home, run)
+            endpoint = replace(config.endpoint, secret=run.link().secret)
+            network = self._network or InternetNetwork(identity, home.path, endpoint, config.rate_limits)
             stack.enter_context(home.lock(run.run_id, network.peer_id))
             run.store(home)
             if config.link is not None and not is_organizer(home, run):
@@ -396,9 +397,9 @@ def abort(swarm: Swarm, error: BaseException) -> None:
 
 
 def handle_sigterm(swarm: Swarm) -> None:
-    """Save and leave on SIGTERM and SIGHUP, even if a framework has since installed its own handlers."""
+    """Save and leave on the stop signals other than Ctrl-C, even if a framework has since taken over SIGTERM."""
     if swarm._background is not None:
-        for number in (signal.SIGTERM, signal.SIGHUP):
+        for number in (signal.SIGTERM, signal.SIGHUP, *WARNING_SIGNALS):
             swarm._background.enter_context(delay_termination(partial(swarm._terminate, number), number))
 
 

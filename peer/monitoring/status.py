@@ -75,6 +75,7 @@ class Status:
         running: Whether a daemon holds the lock on the home directory.
         renewed: Unix time at which the running daemon last renewed its lock.
         pid: Process ID of the daemon, or None if it is not running.
+        host: Name of the machine on which the daemon is running, or an empty string if it is not running.
         uptime_s: Time since the daemon started, in seconds, or None if the daemon is not running.
         is_library: Whether the peer is a custom training script. The `peer join` and `peer export` commands cannot be
             used with such a peer.
@@ -129,6 +130,7 @@ class Status:
     is_library: bool = False
     is_auxiliary: bool = False
     pid: int | None = None
+    host: str = ""
     uptime_s: float | None = None
     started: str = ""
     last_event: str = ""
@@ -522,6 +524,7 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
             status = _status_before_start(status, holder)
         status = replace(status, running=True, pid=holder.pid, run_id=holder.run_id, peer_id=holder.peer_id)
         status.uptime_s = max(0.0, now_s - holder.started)
+        status.host = holder.host
         status.renewed = holder.renewed
         if status.paused is None and (asked_s := home.paused_s) is not None:
             asked = datetime.fromtimestamp(asked_s).astimezone().isoformat(timespec="seconds")

@@ -437,7 +437,7 @@ class Node:
         """Check the home, the user's limits and the peer's health.
 
         Raises:
-            ConfigError: If the home has been removed or moved.
+            ConfigError: If the home has been removed, moved or taken over.
         """
         counted_bytes = 0
         try:
@@ -446,7 +446,7 @@ class Node:
                 await asyncio.sleep(TICK_S)
                 self._notice_suspend(runtime.uptime() - runtime.monotonic() - slept_s)
                 if self.home.lost:
-                    raise self.home.removed()
+                    raise self.home.lost_error()
                 self.home.renew_lock()
                 new_bytes = self.members.network.transferred_bytes - counted_bytes
                 counted_bytes += new_bytes

@@ -442,8 +442,10 @@ class Run:
     def accept_invitation(self, link: JoinLink | None, home: Home) -> Identity:
         """Return the identity of a home, after replacing it with that of the link if the link is an invitation.
 
+        The caller must hold the lock of the home.
+
         Raises:
-            ConfigError: If the home belongs to another run or to an organizer, or is in use under another identity.
+            ConfigError: If the home belongs to another run or to an organizer.
         """
         invited = link and link.identity
         previous = Identity.load(home.path) if home.identity_key.exists() else None
@@ -451,8 +453,6 @@ class Run:
             self.check_home(home)
             if home.organizer_key.exists():
                 raise ConfigError(f"home '{home.path}' is an organizer's; to use an invitation, select another --home")
-            if home.is_running:
-                raise ConfigError(f"a peer is running in '{home.path}'; stop it, and then use the invitation")
             kept = home.identity_key.with_name(f"identity-{previous.peer_id[:8]}.key")
             with home.checked_access():
                 home.identity_key.rename(kept)

@@ -293,7 +293,7 @@ class StateServer:
         """Copy the model block by block, which takes seconds instead of the minutes of a download."""
         revision = self._replica.status.revision
         live = self._replica.state
-        with files.scratch_folder(str(self._folder)) as folder:
+        with files.scratch_folder(str(self._folder), is_shared=False) as folder:
             file = StateFile(folder / "snapshot", layout)
             for index in range(len(layout.blocks)):
                 if self._closed:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import hashlib
 import os
 import re
 import resource
 import shutil
+import socket
 import tempfile
 import time
 from collections.abc import Iterator
@@ -27,7 +29,10 @@ UNSUPPORTED = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)
 MIN_FREE_BYTES = 64 << 10
 """Minimum free disk space, in bytes, that is required to write a log line reliably."""
 
-SCRATCH_PREFIX = "peer-scratch-"
+POLL_S = 0.05
+
+STALE_MARKER_S = 10.0
+"""Seconds after which `exclusive_marker` assumes that a marker was left behind by a killed process."""
 
 MAX_LEVELS = 32
 """Maximum nesting depth of tables and lists. This value is well below Python's recursion limit."""
@@ -168,32 +173,63 @@ def lock_file(file: IO[bytes], timeout_s: float = 300.0) -> None:
         with suppress(BlockingIOError):
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return
-        time.sleep(0.05)
+        time.sleep(POLL_S)
     raise ConfigError(f"another process has locked '{file.name}' for {timeout_s:g} s; stop that process and retry")
 
 
 @contextmanager
-def scratch_folder(parent: str | None = None) -> Iterator[Path]:
+def exclusive_marker(path: Path) -> Iterator[None]:
+    """Context manager that lets one process at a time run a short block, even if the processes are on different hosts.
+
+    Creating a file is atomic on network file systems on which `flock` is not.
+    """
+    deadline_s = time.monotonic() + STALE_MARKER_S
+    while time.monotonic() < deadline_s:
+        with suppress(FileExistsError):
+            path.touch(0o600, exist_ok=False)
+            break
+        time.sleep(POLL_S)
+    try:
+        yield
+    finally:
+        path.unlink(missing_ok=True)
+
+
+@contextmanager
+def scratch_folder(parent: str | None = None, is_shared: bool = True) -> Iterator[Path]:
     """Context manager that creates a private temporary folder.
 
     Temporary folders left behind by killed processes are also removed. Each folder is locked while in use so that other
     processes do not remove it.
+
+    Args:
+        parent: Where to create the folder. Defaults to the system's temporary folder.
+        is_shared: Whether other hosts may be using `parent`. Their folders are then kept, because their locks may not
+            be visible on this host.
     """
+    # The name is short, because the path of a socket in this folder has a limited length.
+    owner = hashlib.sha256(os.fsencode(socket.gethostname())).hexdigest()[:7] if is_shared else "scratch"
+    prefix = f"peer-{owner}-"
     new = Path(tempfile.mkdtemp(dir=parent))
-    folder = new.with_name(SCRATCH_PREFIX + new.name[-8:])
+    folder = new.with_name(prefix + new.name[-8:])
     with _open_folder(new) as lock:
-        # If the file system does not support locks, the loop below does not remove any folders.
         with suppress(OSError):
             fcntl.flock(lock, fcntl.LOCK_SH)
         new.rename(folder)  # Rename the folder after locking it, so that other processes never find it unlocked.
         try:
-            for other in folder.parent.glob(SCRATCH_PREFIX + 8 * "?"):
-                with suppress(OSError), _open_folder(other) as probe:
-                    fcntl.flock(probe, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    shutil.rmtree(other)
+            if not _is_unlocked(folder):  # Some file systems grant every lock.
+                for other in filter(_is_unlocked, folder.parent.glob(prefix + 8 * "?")):
+                    shutil.rmtree(other, ignore_errors=True)
             yield folder
         finally:
             shutil.rmtree(folder, ignore_errors=True)
+
+
+def _is_unlocked(folder: Path) -> bool:
+    with suppress(OSError), _open_folder(folder) as probe:
+        fcntl.flock(probe, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return True
+    return False
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 import threading
@@ -71,12 +72,50 @@ def test_a_script_saves_its_last_step_and_ends(processes: Processes, script: str
     assert checkpoint_list.select(home, "latest").round == processes.events("ann", "round")[-1]["round"]
 
 
-def test_a_script_saves_when_its_terminal_is_closed(processes: Processes) -> None:
+@pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2])
+def test_a_script_saves_when_its_terminal_is_closed_or_its_job_is_warned(processes: Processes, number: int) -> None:
     processes.command = [sys.executable, "-P", "-c", f"{SWARM}STEPS = 5{LOOP}"]
     processes.start("ann", home := processes.folder / "ann")
     processes.until(lambda: len(processes.events("ann", "round")) >= 2)
-    processes.stop("ann", signal.SIGHUP, -signal.SIGHUP)
+    processes.stop("ann", number, -number)
     assert processes.events("ann", "stop") and checkpoint_list.select(home, "latest").round == 2
+
+
+def test_a_script_keeps_its_own_handlers_of_the_warning_signals(processes: Processes) -> None:
+    handlers = (
+        "import faulthandler; faulthandler.register(signal.SIGUSR1, all_threads=False)\n"
+        "signal.signal(signal.SIGUSR2, lambda *_: print('statistics', flush=True))\n"
+    )
+    processes.command = [sys.executable, "-P", "-c", f"{SWARM}{handlers}STEPS = 5{LOOP}"]
+    process = processes.start("ann", processes.folder / "ann")
+    processes.until(lambda: len(processes.events("ann", "round")) >= 2)
+    process.send_signal(signal.SIGUSR1)
+    processes.until(lambda: "most recent call first" in processes.log("ann"))
+    process.send_signal(signal.SIGUSR2)
+    processes.until(lambda: "statistics" in processes.log("ann"))
+    assert not processes.events("ann", "stop")
+
+
+def test_lightning_still_requeues_its_slurm_job_which_then_resumes(processes: Processes) -> None:
+    folder = processes.cwd = processes.folder
+    (folder / "scontrol").write_text('#!/bin/sh\necho "$@" >> requests\nkill $PPID\n')
+    (folder / "scontrol").chmod(0o700)
+    job = {"SLURM_NTASKS": "1", "SLURM_JOB_ID": "7", "SLURM_PROCID": "0", "SLURM_LOCALID": "0", "SLURM_NODEID": "0"}
+    paths = {"PATH": f"{folder}:{os.environ['PATH']}", "PYTHONPATH": str(Path(__file__).parents[2])}
+    processes.environment = {**os.environ, **job, **paths}
+    processes.command = [sys.executable, "-P", "-c", f"{SWARM}{LIGHTNING}"]
+
+    def run_job() -> None:
+        before = len(processes.events("ann", "round"))
+        process = processes.start("ann", folder / "ann")
+        processes.until(lambda: len(processes.events("ann", "round")) >= before + 2)
+        process.send_signal(signal.SIGUSR1)
+        assert process.wait(600) in (0, 128 + signal.SIGTERM), processes.log("ann")
+
+    run_job()
+    run_job()
+    assert (folder / "requests").read_text() == 2 * "requeue 7\n"
+    assert processes.events("ann", "start")[1]["round"] == processes.events("ann", "stop")[0]["round"] >= 2
 
 
 @pytest.mark.realtime

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import json
 import os
 import stat
 import subprocess
@@ -73,13 +72,12 @@ def test_unwritable_home_is_refused() -> None:
 
 def test_lock_identifies_its_holder(home: Home) -> None:
     before = time.time()
-    with home.lock("run", "peer"):
+    with home.lock(), home.lock("run", "peer"), home.lock():
         holder = home.holder()
         assert holder is not None
         assert (holder.pid, holder.run_id, holder.peer_id, holder.live) == (os.getpid(), "run", "peer", True)
         assert before <= holder.started <= time.time()
-        words = json.loads(home.lock_file.read_text())
-        assert words == {"pid": os.getpid(), "started": holder.started, "run_id": "run", "peer_id": "peer"}
+        assert holder.host == os.uname().nodename
     holder = home.holder()
     assert holder is not None
     assert (holder.pid, holder.live) == (os.getpid(), False)

@@ -61,7 +61,8 @@ def open_run(
         with home.checked_access():
             home.link_attempt.touch()
     with ExitStack() as stack:
-        with tempfile.TemporaryDirectory(prefix="peer-link-") as folder:
+        stack.enter_context(home.lock())  # Processes that start together must not both create the keys.
+        with tempfile.TemporaryDirectory(prefix="peer-link-") as folder, home.renewing_lock():
             with preparing(home):
                 run, paths = _resolve_run(config, home, Path(folder))
             run = run.with_secret_of(config.link)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
@@ -37,7 +38,8 @@ def headline(status: Status) -> str:
     who = "the bootstrap node" if status.is_bootstrap else f"peer {status.peer_id}".strip()
     if status.running:
         state = status.state if status.state in ("paused", "unresponsive", "stalled") else "running"
-        return f"{who} is {state} (PID {status.pid}, uptime {duration(status.uptime_s or 0.0)})"
+        where = "" if status.host in ("", socket.gethostname()) else f" on {status.host}"
+        return f"{who} is {state}{where} (PID {status.pid}, uptime {duration(status.uptime_s or 0.0)})"
     return f"{who} is stopped" + (f"; last event {_local_time(status.last_event)}" if status.last_event else "")
 
 
