@@ -102,7 +102,7 @@ def test_recreated_containers_keep_their_peer_identities(containers: Swarm) -> N
 
 
 def test_the_recipe_for_a_rented_machine_joins_and_rejoins_with_or_without_its_disk(containers: Swarm) -> None:
-    text = (COMPOSE.parent / "docs" / "rented.md").read_text().replace("\\\n", "")
+    text = (COMPOSE.parent / "docs" / "clusters.md").read_text().replace("\\\n", "")
     ((restart, recipe),) = re.findall(r"^    docker (.*) \|\| docker (.*)", text, re.M)
     link = containers.status(containers.containers("peer")[0])["link"]
     recipe = recipe.replace("--gpus device=0", "").replace("peerloom:cuda", "peerloom").replace("LINK", link)

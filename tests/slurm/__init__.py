@@ -1,0 +1,1 @@
+"""Tests of the sbatch recipe on a real Slurm cluster."""
