@@ -407,7 +407,7 @@ def run_joiner(millions: int, home: str, settings: dict[str, Any]) -> None:
     ):
         with measured("join") as row:
             optimizer = peer.Optimizer(swarm, model, torch.optim.SGD(model.parameters()), eval_fn=loss)
-        optimizer._replica.weights_status = "initial"  # Skip the final checkpoint.
+        optimizer._swarm.node._parts.replica.weights_status = "initial"  # Skip the final checkpoint.
     report({"event": "joined", **row})
 
 

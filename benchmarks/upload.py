@@ -264,7 +264,7 @@ def run_daemon(ready: str, is_busy: bool) -> None:
         while time.monotonic() < end_s:
             if not is_busy:
                 time.sleep(STEP_S)
-        replica = optimizer._replica
+        replica = optimizer._swarm.node._parts.replica
         if not Path(ready).exists():
             replica.clock.begin_round()
             optimizer.poll()

@@ -4,28 +4,32 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
 
+from peer.distributed.job_stepper import JobStepper
+from peer.distributed.rendezvous import find_rank, has_process_group
 from peer.errors import ConfigError
-from peer.replica.checkpoints import checkpoint
-from peer.replica.frozen import sample_signs
-from peer.replica.model_checks import FrozenGuard, LoadGuard, check_supported, check_unchanged, make_contiguous
-from peer.replica.replica import Offload, Replica
-from peer.replica.state import Tensors, all_finite, copy_tensors, hash_model, state_of
-from peer.replica.validator import EvalFn, ModelObserver, Validator, in_eval_mode
-from peer.swarm import Swarm, abort, finish
+from peer.node.stepper import Progress as Progress
+from peer.node.stepper import Stateful, Stepper, StepperOptions
+from peer.replica.model_checks import (
+    LoadGuard,
+    check_supported,
+    is_sharded,
+    local_tensor,
+    make_contiguous,
+)
+from peer.replica.replica import Offload
+from peer.replica.state import Tensors, all_finite, copy_tensors, state_of
+from peer.replica.validator import EvalFn, ModelObserver
+from peer.swarm import AsyncSwarm, Swarm, abort, finish
 from peer.system import runtime
 from peer.system.profiling import profiled
-from peer.system.signals import defer_interrupt
 
 logger = logging.getLogger(__name__)
-
-_GROUPS, _MODULES = "peer.param_groups", "peer.module_extra_state"
 
 _PLACES: WeakKeyDictionary[Swarm, tuple[int, str]] = WeakKeyDictionary()
 """The thread in which each swarm is trained, and its run id."""
@@ -34,62 +38,16 @@ MAX_SKIPPED_STEPS = 100
 """Number of consecutive steps with non-finite gradients that a GradScaler may skip before training fails."""
 
 
-class Stateful(Protocol):
-    """Protocol for objects that can be saved in a checkpoint.
-
-    The state may contain tensors, numbers, strings and None, optionally nested in lists, tuples and dicts.
-    """
-
-    def state_dict(self) -> Any:
-        """Return the state of the object."""
-
-    def load_state_dict(self, state: Any, /) -> Any:
-        """Restore the object from a state returned by `state_dict`."""
-
-
-@dataclass(frozen=True)
-class Progress:
-    """A snapshot of a peer's progress. Work is measured in the unit given by `Run.unit`.
-
-    Attributes:
-        round: Number of completed rounds.
-        rounds: Maximum number of rounds in the run.
-        fraction: Completed fraction of the current round, from 0 to 1.
-        steps: Number of inner steps taken in the current round.
-        total_steps: Number of inner steps that this peer has taken in the run, including those before a restart.
-        round_s: Duration of a round in seconds.
-        step_s: Typical duration of an inner step in seconds, or 0 before the first step.
-        work: The work of all peers that has reached this peer's model.
-        budget: Total work after which the run ends, or None if there is no such limit.
-        work_per_s: Throughput of this peer, in units of work per second.
-        others_per_s: Combined throughput of the other peers, in units of work per second.
-        left_s: Estimated time until the swarm ends the run, in seconds, or None before the first step.
-        final_work: Estimated value of `work` at the end of the run, or None before the first step.
-        revision: A counter that changes whenever the weights are replaced by those of a checkpoint or another peer.
-    """
-
-    round: int
-    rounds: int
-    fraction: float
-    steps: int
-    total_steps: int
-    round_s: float
-    step_s: float
-    work: int
-    budget: int | None
-    work_per_s: float
-    others_per_s: float
-    left_s: float | None
-    final_work: int | None
-    revision: int
-
-
 class Optimizer(torch.optim.Optimizer):
     """Wraps a torch optimizer so that its model is trained together with the other peers of a swarm.
 
     The constructor blocks until the initial state has been loaded from a local checkpoint or downloaded from another
     peer. The first peer of a new run keeps its current weights. After construction, the model is modified only during
     calls to `step`, `poll` and `finish`, and when the swarm is closed.
+
+    The ranks of a torch.distributed job form one peer. The model must then be trained with DDP or FSDP2, and all ranks
+    must create the optimizer and call `step`, `poll`, `register_state` and `finish` in the same order. Their work is
+    summed, and their losses, including those of `eval_fn`, are averaged.
 
     Args:
         swarm: A swarm that is not yet attached to an optimizer. It is opened if necessary.
@@ -148,45 +106,25 @@ class Optimizer(torch.optim.Optimizer):
         self._model = model
         self._inner = optimizer
         self._swarm = swarm.open()
-        self._node = swarm.node
         _warn_of_shared_thread(swarm)
-        self._initial_groups = [dict(group) for group in optimizer.param_groups]
-        self._registered: dict[str, Stateful] = {}
+        self._weights = state_of(model).weights
         self._has_warned = False
         self._recorded_losses: list[Tensor | float] = []
         self._recorded_work: int | None = None
-        self._cleared = (0, 0)  # a step, and the number of calls to `zero_grad` since that step
+        self._clearings = 0  # calls to `zero_grad` since the last step
         self._final_tensors: Tensors | None = None
-        state = state_of(model, share_frozen)
-        state.init_hash = hash_model(state)
-        state.unshared_signs = sample_signs(state.unshared)
-        self._frozen_guard = FrozenGuard(model, state.fixed.keys())
-        if isinstance(offload, bool):
-            offload = {"anchor": state.weights} if offload else {}
-        self._replica = replica = Replica(swarm.run, state, optimizer, offload, peer_id=swarm.peer_id)
-        swarm.info.model = swarm.info.model or type(model).__name__
+        swarm.info.model = swarm.info.model or type(getattr(model, "module", model)).__name__
         swarm.info.parameters = sum(each.numel() for each in model.parameters())
-        replica.state_hooks.append(self._collect_extra_state)
-        replica.load_hooks.append(self._repair_other_optimizers)
-        validator = Validator(replica, eval_fn, self._node.events.write, lambda: in_eval_mode(model), swarm.home)
-        validator.private_eval_fn = private_eval_fn
-        validator.observer = observer
-        validator.default_dataset = swarm.peer_id
-        validator.epoch = lambda: swarm.info.epoch(state.tokens)
+        if isinstance(offload, bool):
+            offload = {"anchor": self._weights} if offload else {}
+        options = StepperOptions(eval_fn, private_eval_fn, observer, offload, share_frozen)
         try:
-            self._components = self._node.attach(validator)
+            self._stepper = _create_stepper(swarm, model, optimizer, options)
         except BaseException as error:
             abort(swarm, error)
             raise
-        self._restore_groups()
-        if _MODULES in state.extra:
-            model.load_state_dict(state.extra[_MODULES], strict=False)
         self._load_guard = LoadGuard(model, lambda: not self.finished)
-        self._has_late_schedule = state.tokens > 0  # until the script shows that its schedule does not start over
-        self._first_lrs: list[float] | None = None
-        self.poll()
-        self._step_began_s = runtime.monotonic()
-        self._wait_for_next_step()  # The swarm's speed is estimated from the first step, so that is paced too.
+        self._notice_end()
         if swarm.has_run_ended:
             logger.info("the run is complete, so this peer takes no steps; to start a new run, use a new home")
 
@@ -216,60 +154,16 @@ class Optimizer(torch.optim.Optimizer):
         """
         if not (closure is None or callable(closure)) or (work or 0) < 0:
             raise ConfigError("step() expects a callable closure and work >= 0; pass the loss as step(loss=loss)")
-        loss, work = self._take_recorded(loss, work)
-        replica = self._replica
-        with replica.queue.owner:
-            if self.finished or not replica.may_step:
-                result = self._ignore_step(closure)
-            else:
-                self._check_script()
-                result = replica.step(closure, loss, work)
-                self._components.checkpoints.prepare(lambda: replica.checkpoint_bytes)
-            if replica.clock.round_is_over and not self.finished:
-                with defer_interrupt():
-                    self._end_round()
-        self._wait_for_next_step()
+        self._clearings = 0
+        result = self._stepper.step(closure, *self._take_recorded(loss, work))
+        if self._final_tensors is not None:
+            copy_tensors(self._weights, self._final_tensors)
+            if not self._has_warned:
+                logger.warning("this peer has left the swarm, so step() has no effect; stop once `finished` is True")
+            self._has_warned = True
+        self._notice_end()
         return result
 
-    def _wait_for_next_step(self) -> None:
-        """Apply the deltas that have arrived, and idle for as long as `peer.replica.step_pacing` demands."""
-        replica = self._replica
-        busy_s = runtime.monotonic() - self._step_began_s
-
-        def seconds_left() -> float:
-            min_step_s = replica.min_step_s(busy_s)
-            if not min_step_s or self._node.is_leaving or not replica.may_step:
-                return 0.0
-            return self._step_began_s + min_step_s - runtime.monotonic()
-
-        replica.queue.serve_while(seconds_left)
-        self.poll()
-        self._step_began_s = runtime.monotonic()
-
-    @profiled("end_round")
-    def _end_round(self) -> None:
-        """Complete and log the round, and then validate and save the model if that is due."""
-        replica = self._replica
-        validator = self._components.validator
-        checkpoints = self._components.checkpoints
-        self._check_unchanged()
-        # A command may replace the state, or hold the replica to save it. The round is then not completed.
-        replica.queue.serve()
-        if not (replica.may_step and replica.clock.round_is_over and replica.check_finite()):
-            return
-        stats = replica.end_round()
-        self._node.log_round(stats)
-        validator.record_training_loss(stats.loss)
-        is_save_due = checkpoints.is_due
-        is_measured = False
-        if (validator.is_due or (is_save_due and checkpoints.has_skipped_best)) and not replica.clock.has_run_ended:
-            is_measured = validator.validate(stats.loss, lambda: self._node.is_leaving)
-        if is_save_due and replica.weights_status == "trained":
-            checkpoints.save_in_background(replica.capture(), is_measured)
-        elif is_measured:
-            checkpoints.keep_if_best(replica.state)
-
-    @profiled("poll")
     def poll(self) -> None:
         """Apply the deltas received from other peers without performing a step.
 
@@ -279,11 +173,8 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             PeerError: If the peer has failed.
         """
-        self._node.wait_for_turn()
-        if self._final_tensors is None and self._node.end is not None:
-            self._keep_final_tensors()
-        if self.finished:
-            self._load_guard.remove()
+        self._stepper.poll()
+        self._notice_end()
 
     def finish(self) -> bool:
         """End training with the final averaging, save a checkpoint, and leave the swarm.
@@ -329,27 +220,16 @@ class Optimizer(torch.optim.Optimizer):
                 f"'{name}' is a {type(stateful).__name__}, which cannot be restored; pass an object with the methods "
                 "state_dict() and load_state_dict(state)"
             )
-        with self._replica.queue.owner:
-            if name in (saved := self._replica.state.extra):
-                stateful.load_state_dict(saved[name])
-                if isinstance(stateful, torch.optim.lr_scheduler.LRScheduler):
-                    self._has_late_schedule = False
-                    # Restore the parameter groups, which were reset by the scheduler's constructor.
-                    self._restore_groups()
-                    for group, lr in zip(stateful.optimizer.param_groups, stateful.get_last_lr(), strict=True):
-                        group["lr"] = lr
-            # Report an unserializable state now instead of when the first checkpoint is saved.
-            checkpoint.encode_tree(stateful.state_dict(), name, {})
-            self._registered[name] = stateful
+        self._stepper.register_state(name, stateful)
 
     def offload(self) -> None:
         """Move the outer optimizer's state to the CPU, for example after running out of GPU memory."""
-        self._replica.offload()
+        self._stepper.offload()
 
     @property
     def finished(self) -> bool:
         """Whether this peer has left the swarm permanently, because the run is over or the swarm was stopped."""
-        return self._node.has_left
+        return self._stepper.finished
 
     @property
     def shard(self) -> int:
@@ -358,12 +238,12 @@ class Optimizer(torch.optim.Optimizer):
         Use it as a seed, or use `peer.ShardSampler`. The index can change during training if another peer is reading
         the same shard.
         """
-        return self._replica.state.shard
+        return self._stepper.shard
 
     @property
     def completed(self) -> float:
         """The completed fraction of the run, from 0 to 1. Peers agree on it, apart from the work in transit."""
-        return self._replica.clock.completed
+        return self._stepper.completed
 
     def schedule_position(self) -> float:
         """Return `completed`, and record that the script's learning rate depends on it.
@@ -371,31 +251,13 @@ class Optimizer(torch.optim.Optimizer):
         A peer that joins late then does not warn of a schedule that has started over. Instead, it warns if the training
         loop ends long before the schedule.
         """
-        self._has_late_schedule = False
-        self._replica.declare_schedule()
+        self._stepper.declare_schedule()
         return self.completed
 
     @property
     def progress(self) -> Progress:
         """The current progress of this peer and its swarm."""
-        clock = self._replica.clock
-        left_s, final_work = clock.estimate_end() or (None, None)
-        return Progress(
-            round=clock.round,
-            rounds=clock.rounds,
-            fraction=clock.fraction,
-            steps=clock.steps,
-            total_steps=self._replica.state.step,
-            round_s=clock.round_s,
-            step_s=clock.step_s,
-            work=self._replica.state.tokens,
-            budget=clock.budget,
-            work_per_s=clock.work_per_s,
-            others_per_s=clock.others_per_s,
-            left_s=left_s,
-            final_work=final_work,
-            revision=self._replica.revision,
-        )
+        return self._stepper.progress
 
     # ------------------------------------------------------------------ the wrapped optimizer
 
@@ -415,12 +277,10 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             PeerError: If a GradScaler keeps skipping `step`, in which case the run would never end.
         """
-        state = self._replica.state
-        step, count = self._cleared
-        count = count + 1 if step == state.step else 0
-        self._cleared = state.step, count
+        count = self._clearings
+        self._clearings += 1
         if count >= MAX_SKIPPED_STEPS and not self.finished:
-            gradients = {name: each.grad for name, each in state.weights.items() if each.grad is not None}
+            gradients = {name: local_tensor(each.grad) for name, each in self._weights.items() if each.grad is not None}
             if not all_finite(gradients):
                 raise ConfigError(
                     f"the last {count} steps were skipped because their gradients were not finite; check the data, "
@@ -437,12 +297,12 @@ class Optimizer(torch.optim.Optimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the state of the wrapped optimizer."""
-        with self._replica.lock.for_update():
+        with self._stepper.updating():
             self._inner.load_state_dict(state_dict)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a parameter group. The parameters must have been trainable when this optimizer was created."""
-        self._check_unchanged()
+        self._stepper.check_unchanged()
         self._inner.add_param_group(param_group)
         check_supported(self._model, self._inner)
 
@@ -458,83 +318,31 @@ class Optimizer(torch.optim.Optimizer):
         self._recorded_work = None
         return loss, int(work)
 
-    def _check_script(self) -> None:
-        """Check what the script has done since the constructor, and whether its schedule has started over."""
-        if self._first_lrs is None:
-            self._check_unchanged()
-            self._first_lrs = self._read_lrs()
-        elif self._has_late_schedule and self._read_lrs()[: len(self._first_lrs)] != self._first_lrs:
-            self._has_late_schedule = False
-            logger.warning(
-                "this script changes the learning rate itself, but it was started in the middle of the run. A schedule "
-                "that counts its own steps has started over; wrap it in peer.Scheduler, or compute the learning rate "
-                "from opt.schedule_position()"
-            )
-
-    def _read_lrs(self) -> list[float]:
-        return [float(group.get("lr") or 0.0) for group in self.param_groups]
-
-    def _keep_final_tensors(self) -> None:
-        """Copy the averaged tensors that the script changes by itself, through a forward pass or another optimizer."""
-        wrapped = {each for group in self.param_groups for each in group["params"]}
-        weights = self._replica.state.weights
-        self._final_tensors = {
-            name: each.detach().to("cpu", copy=True) for name, each in weights.items() if each not in wrapped
-        }
-
-    def _ignore_step(self, closure: Callable[[], Any] | None) -> Any:
-        """Evaluate the closure, as frameworks require, but keep the final model."""
-        with torch.enable_grad():
-            result = None if closure is None else closure()
-        if self._final_tensors is not None:
-            copy_tensors(self._replica.state.weights, self._final_tensors)
-            if not self._has_warned:
-                logger.warning("this peer has left the swarm, so step() has no effect; stop once `finished` is True")
-            self._has_warned = True
-        return result
-
-    def _repair_other_optimizers(self) -> None:
-        """Zero the non-finite state of registered optimizers, which would corrupt the recovered weights."""
-        for other in self._registered.values():
-            if isinstance(other, torch.optim.Optimizer):
-                for value in (each for slots in other.state.values() for each in slots.values()):
-                    if isinstance(value, Tensor) and not value.is_sparse:
-                        value.nan_to_num_(0.0, 0.0, 0.0)
-
-    def _collect_extra_state(self) -> dict[str, Any]:
-        """Return what a checkpoint needs besides the replica's own state, without copying tensors."""
-        extra = {name: each.state_dict() for name, each in self._registered.items()}
-        if modules := {key: each for key, each in self._model.state_dict().items() if key.endswith("_extra_state")}:
-            extra[_MODULES] = modules
-        # Some optimizers store running estimates in their parameter groups. Only entries that have changed are saved,
-        # so all other entries keep the values set by the training script.
-        changes = [
-            {
-                key: group[key]
-                for key in initial.keys() & group.keys() - {"params", "lr"}
-                if group[key] is not initial[key]
+    def _notice_end(self) -> None:
+        """Copy the final tensors that the script changes by itself, through a forward pass or another optimizer."""
+        if not self.finished:
+            return
+        self._load_guard.remove()
+        if self._final_tensors is None and self._swarm.end is not None:
+            wrapped = {each for group in self.param_groups for each in group["params"]}
+            self._final_tensors = {
+                name: each.detach().to("cpu", copy=True) for name, each in self._weights.items() if each not in wrapped
             }
-            for initial, group in zip(self._initial_groups, self.param_groups, strict=False)
-        ]
-        extra |= {_GROUPS: changes} if any(changes) else {}
-        for name in list(extra):
-            try:
-                checkpoint.encode_tree(extra[name], name, {})
-            except ConfigError as error:
-                logger.warning("'%s' is omitted from the checkpoint: %s", name, error)
-                del extra[name]
-        return extra
 
-    def _restore_groups(self) -> None:
-        if len(saved := self._replica.state.extra.get(_GROUPS, ())) == len(self.param_groups):
-            for group, changes in zip(self.param_groups, saved, strict=True):
-                group.update(changes)
 
-    def _check_unchanged(self) -> None:
-        check_unchanged(self._model, self._replica.state.weights, self._replica.device)
-        self._frozen_guard.check(self._replica.revision)
-        with self._replica.lock.for_update():
-            make_contiguous(self._model, self._inner)
+def _create_stepper(
+    swarm: Swarm, model: nn.Module, optimizer: torch.optim.Optimizer, options: StepperOptions
+) -> Stepper | JobStepper:
+    job = swarm.job
+    if job is not None and (job.size > 1 or is_sharded(model)):
+        return JobStepper(job, swarm.node if job.is_leader else None, model, optimizer, options)
+    # `peer join` commands its other ranks itself.
+    if is_sharded(model) or (has_process_group() and find_rank()[1] > 1 and not isinstance(swarm, AsyncSwarm)):
+        raise ConfigError(
+            "the swarm was opened before this process became part of a job; open it after init_process_group, or "
+            "start the script with torchrun"
+        )
+    return Stepper(swarm.node, model, optimizer, options)
 
 
 def _warn_of_shared_thread(swarm: Swarm) -> None:

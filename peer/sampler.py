@@ -7,11 +7,12 @@ from collections.abc import Iterator, Sized
 
 import torch
 
+from peer.distributed.rendezvous import find_rank
 from peer.optimizer import Optimizer
 
 
 class ShardSampler(torch.utils.data.Sampler[int]):
-    """Samples every index once per epoch, in a random order that differs between peers, epochs and restarts.
+    """Samples every index once per epoch, in an order that differs between peers, ranks, epochs and restarts.
 
     Peers come and go, so the dataset is not split between them as by ``DistributedSampler``. The order does not depend
     on the global random state, so the script may fix its seed. There is no need to call ``set_epoch``.
@@ -33,7 +34,8 @@ class ShardSampler(torch.utils.data.Sampler[int]):
         self._seed = seed
 
     def __iter__(self) -> Iterator[int]:
-        generator = torch.Generator().manual_seed(derive_seed(self._opt, self._seed))
+        rank, _ = find_rank()
+        generator = torch.Generator().manual_seed(derive_seed(self._opt, self._seed) + rank)
         return iter(torch.randperm(len(self._dataset), generator=generator).tolist())
 
     def __len__(self) -> int:
@@ -41,7 +43,7 @@ class ShardSampler(torch.utils.data.Sampler[int]):
 
 
 def derive_seed(opt: Optimizer, seed: int) -> int:
-    """Return a 31-bit seed that depends on `seed`, the peer's shard and its progress.
+    """Return a 31-bit seed that depends on `seed`, the peer's shard and its progress, but not on the rank.
 
     A peer that has lost its disk counts its steps from 0 again, so the seed also depends on the round.
     """

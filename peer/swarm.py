@@ -10,11 +10,13 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
+from peer.distributed.job import Job
+from peer.distributed.rendezvous import find_rank, has_process_group
 from peer.errors import ConfigError, PeerError
 from peer.events import EventRecord, Stop, TaskInfo
 from peer.monitoring.preparation import preparing
@@ -29,12 +31,13 @@ from peer.node.node import Node
 from peer.run.definition import Run
 from peer.run.organizer import is_organizer, require_invitations, start_or_resume
 from peer.statesync.run_config import fetch_run_config
-from peer.system import runtime
+from peer.system import runtime, toml
 from peer.system.cpu import use_one_executor_thread
 from peer.system.home import Home
 from peer.system.progress import heartbeat, log_progress
 from peer.system.runtime import run_in_thread
 from peer.system.signals import WARNING_SIGNALS, defer_interrupt, delay_termination
+from peer.system.subprocesses import CHECKPOINT_GRACE_S
 from peer.system.tasks import run_until
 from peer.system.units import counted
 
@@ -44,10 +47,24 @@ EXIT_TIMEOUT_S = 15.0
 It is short, because the script may have failed: an exit hook cannot tell ``sys.exit(1)`` from a normal end.
 """
 
+LAST_STEP_TIMEOUT_S = 10.0
+"""Time for which a job that has received a signal waits for the end of its step, to save the state of all ranks."""
+
 _OPEN: dict[Swarm, int] = {}
 """The swarms that are open outside of a ``with`` block, and the id of the process that has opened each."""
 
 logger = logging.getLogger(__name__)
+
+
+class _LeaderView(NamedTuple):
+    """The properties of rank 0's swarm, as the other ranks of a job know them."""
+
+    run: Run
+    link: str
+    peer_id: str
+    has_run_ended: bool = False
+    is_one_model: bool = False
+    end: Stop | None = None
 
 
 class Swarm:
@@ -58,6 +75,9 @@ class Swarm:
     Use the swarm in a ``with`` statement, and pass it to one `Optimizer`. If the block trains and exits without an
     exception or a call to `stop`, it ends like `Optimizer.finish`. Where a ``with`` statement does not fit, the
     optimizer opens the swarm, and `Optimizer.finish` closes it. Networking runs in a background thread.
+
+    In a torch.distributed job, all ranks must create, open and close the swarm, and together they form one peer. Only
+    rank 0 uses the home and the network, and calls `on_event` and the pause hooks.
 
     A checkpoint is always saved, even after an exception or Ctrl-C. On SIGTERM, and when its terminal is closed, the
     peer saves and leaves before the signal takes effect. It does the same on SIGUSR1 and SIGUSR2, the warnings of a job
@@ -77,6 +97,7 @@ class Swarm:
 
     Attributes:
         info: Optional task details that are shown by `peer status`. The training loop may update them.
+        job: The connection to the other ranks, if there are any. It is not part of the stable API.
 
     Raises:
         PeerError: If a setting is invalid, or if the home directory is in use or belongs to another run. The directory
@@ -120,12 +141,14 @@ class Swarm:
         self._opened_by: int | None = None  # a thread id
         self._closing = threading.RLock()
         self._stop_fetching: Callable[[], object] = lambda: None
+        self._leader: _LeaderView | None = None
+        self.job: Job | None = None
         self.info = TaskInfo()
 
     @property
     def run(self) -> Run:
         """The run's definition, which is downloaded if the swarm was created from a join link."""
-        return self.node.run
+        return (self._leader or self.node).run
 
     @property
     def link(self) -> str:
@@ -133,7 +156,7 @@ class Swarm:
 
         It admits whoever has it. In an invitation-only run, and on an invited peer, it only names the run.
         """
-        return str(self.node.wait_for_link())
+        return self._leader.link if self._leader else str(self.node.wait_for_link())
 
     @property
     def home(self) -> Path:
@@ -143,11 +166,13 @@ class Swarm:
     @property
     def peer_id(self) -> str:
         """The peer id, which an organizer uses to block this peer."""
-        return self.node.members.peer_id
+        return (self._leader or self.node.members).peer_id
 
     @property
     def has_run_ended(self) -> bool:
         """Whether this peer has completed the run. It is False until the optimizer has been created."""
+        if self._leader:
+            return self._leader.has_run_ended
         components = self.node.components
         return components is not None and components.replica.status.has_run_ended
 
@@ -159,12 +184,12 @@ class Swarm:
         the peers have the same model, and if that model is far worse than an earlier one. In the last two cases, a
         warning gives the reason.
         """
-        return self.node.verdict.is_one_model
+        return (self._leader or self.node.verdict).is_one_model
 
     @property
     def end(self) -> Stop | None:
         """The `Stop` event that records the final round and why the peer left, or None if it has not left yet."""
-        return self.node.end
+        return (self._leader or self.node).end
 
     @property
     def node(self) -> Node:
@@ -183,6 +208,8 @@ class Swarm:
             self._stop_fetching()
         if self._node is not None:
             self._node.stop()
+        elif self.job is not None and not self.job.is_leader:
+            self.job.request_stop()
 
     def register_pause_hook(self, hook: Callable[[], None]) -> None:
         """Register a hook that is called whenever the peer pauses or leaves the swarm.
@@ -195,7 +222,8 @@ class Swarm:
             hook: Function that is called without arguments on the swarm's event loop. It must not block or raise
                 exceptions.
         """
-        self.node.pause_hooks.append(hook)
+        if not self._leader:
+            self.node.pause_hooks.append(hook)
 
     def open(self) -> Self:
         """Open the swarm without a ``with`` block, for example to read `run` before building the model.
@@ -204,7 +232,7 @@ class Swarm:
         and so does the end of the program. So does opening another swarm with the same home in the same thread, which
         lets a notebook run an interrupted cell again.
         """
-        if self._node is None:
+        if self._node is None and self._leader is None:
             self._start()
             # Functions that are registered with `atexit` run after the thread pools of the event loop have shut down.
             threading._register_atexit(_close_at_exit)  # type: ignore[attr-defined]
@@ -217,6 +245,22 @@ class Swarm:
         Args:
             error: The exception that has ended training, if any. It is recorded in the event log.
         """
+        is_collective = self._opened_by == runtime.current().thread_id() and has_process_group()
+        if error is None and self.job is not None and self.job.is_connected and is_collective:
+            self._lead("close()", self._leave)  # The other ranks contribute to the checkpoint.
+        self._close_alone(error)
+
+    def _close_alone(self, error: BaseException | None = None) -> None:
+        """Close the swarm without waiting for the other ranks of a job to do the same."""
+        if self.job is not None and error is not None:
+            self.job.fail(error)
+        try:
+            self._leave(error)
+        finally:
+            if self.job is not None:
+                self.job.close()
+
+    def _leave(self, error: BaseException | None = None) -> None:
         with defer_interrupt(), self._closing:  # A second caller waits until the checkpoint is on disk.
             background = self._background
             self._background = None
@@ -235,7 +279,7 @@ class Swarm:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if error is None and self._awaits_finish:
+        if error is None and self._lead("the end of the with block", lambda: self._awaits_finish):
             self._finish_and_close()
         else:
             self.close(error)
@@ -253,25 +297,79 @@ class Swarm:
                 with suppress(PeerError):  # It has been logged, and the earlier cell is over.
                     other.close()
         with ExitStack() as stack:
-            stack.enter_context(_default_logging())
-            logger.info("starting a peer in '%s'", self._home.path)
-            loop = stack.enter_context(runtime.current().event_loop())
-            runtime.wait(asyncio.run_coroutine_threadsafe(self._open_node(), loop))
-            self._background = stack.pop_all()
+            rank, ranks = find_rank()
+            if rank == 0:
+                stack.enter_context(_default_logging())
+            if ranks > 1 or has_process_group():
+                self._start_job(stack)
+            else:
+                self._start_node(stack)
         handle_sigterm(self)
+
+    def _start_node(self, stack: ExitStack) -> None:
+        logger.info("starting a peer in '%s'", self._home.path)
+        loop = stack.enter_context(runtime.current().event_loop())
+        runtime.wait(asyncio.run_coroutine_threadsafe(self._open_node(), loop))
+        self._background = stack.pop_all()
+
+    def _start_job(self, stack: ExitStack) -> None:
+        def start() -> tuple[str, str, str]:
+            self._start_node(stack)
+            return self.run.to_toml(), self.link, self.peer_id
+
+        def share_end() -> None:
+            if self.node.has_left:
+                job.command(self._receive_end, self.has_run_ended, self.is_one_model, self.end and asdict(self.end))
+
+        self.job = job = Job()
+        job.on_fault = self._leave
+        job.on_stop = self.stop
+        job.register(self._receive_end)
+        definition, link, peer_id = self._lead("Swarm.open()", start)
+        # The ranks stay connected until the optimizer has given all of them the same model.
+        job.return_hooks.append(share_end)
+        if not job.is_leader:
+            self._leader = _LeaderView(Run.of(toml.parse(definition)), link, peer_id)
+            self._background = stack.pop_all()
+
+    def _receive_end(self, has_run_ended: bool, is_one_model: bool, end: dict[str, Any] | None) -> None:
+        assert self.job is not None
+        self.job.is_finished = True
+        if self._leader:
+            stop = None if end is None else Stop(**end)
+            self._leader = self._leader._replace(has_run_ended=has_run_ended, is_one_model=is_one_model, end=stop)
+
+    def _lead(self, name: str, call: Callable[[], Any]) -> Any:
+        """Make a call where the node is. In a job, all ranks must do this together (see `Job.lead`)."""
+        job = self.job
+        if job is None or job.is_finished or not (job.is_connected or job.fault):
+            return None if self._leader else call()
+        try:
+            return job.lead(name, lambda _: call())
+        except BaseException as error:
+            self._close_alone(error)
+            raise
 
     def _terminate(self, number: signal.Signals, pass_on: Callable[[], None]) -> None:
         with self._closing:  # The script must not get past `finish` with an unfinished model.
             try:
                 logger.info("received %s; saving and leaving the swarm", number.name)
                 self.stop()
-                self.close()
+                if self.job is not None and self.job.size > 1:
+                    self.job.wait_closed(CHECKPOINT_GRACE_S if self._leader else LAST_STEP_TIMEOUT_S)
+                self._leave()
+                if self.job is not None and self.job.fault is None:
+                    self.job.close()
             finally:
                 pass_on()
 
     def _leave_at_exit(self) -> None:
         error = getattr(sys, "last_value", None)  # the uncaught exception, if any
-        if error is None and self._awaits_finish and self.node.members.live:
+        if self.job is not None:
+            error = error or self.job.fault
+            if error is None:  # The script may have destroyed the process group.
+                self.job.close()
+        if error is None and not self._leader and self._awaits_finish and self.node.members.live:
             logger.warning(
                 "the script has ended before the final averaging, so a model that it has saved differs from those of "
                 "the other peers; call opt.finish() after the training loop"
@@ -281,7 +379,7 @@ class Swarm:
 
     def _finish_and_close(self, timeout_s: float | None = None) -> None:
         try:
-            self.node.finish(timeout_s)
+            self._lead("finish()", lambda: self.node.finish(timeout_s))
         except BaseException as error:
             self.close(error)
             raise
@@ -318,7 +416,8 @@ class Swarm:
 
     def _close(self, error: BaseException | None) -> None:
         with self._resources:
-            self.node.close(error)
+            if self._node is not None:
+                self._node.close(error)
 
     async def _resolve_run(self) -> Run:
         link, home = self._run, self._home
@@ -374,9 +473,9 @@ class AsyncSwarm(Swarm):
 
 def reopen(swarm: Swarm) -> Swarm:
     """Open a swarm even if it has been closed, so that a new optimizer can resume the run."""
-    has_ended = swarm._node is not None and swarm._node.end is not None
+    has_ended = swarm._leader is not None or (swarm._node is not None and swarm._node.end is not None)
     if has_ended and swarm._background is None and not swarm._is_scoped:
-        swarm._node = None
+        swarm._node = swarm._leader = swarm.job = None
         swarm._is_stopped = False
     return swarm.open()
 
@@ -384,7 +483,7 @@ def reopen(swarm: Swarm) -> Swarm:
 def finish(swarm: Swarm) -> bool:
     """Run the final averaging, and close the swarm unless a ``with`` block is going to. See `Optimizer.finish`."""
     if swarm._is_scoped:
-        swarm.node.finish()
+        swarm._lead("finish()", lambda: swarm.node.finish())
     else:
         swarm._finish_and_close()
     return swarm.is_one_model

@@ -7,9 +7,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, SequentialSampler
 
+from peer.distributed.rendezvous import find_rank
 from peer.replica.state import hash_tensors
 
 logger = logging.getLogger(__name__)
@@ -27,6 +29,8 @@ class BatchValidation:
         self._loss_of = loss_of
         tensors = {str(index): each for index, each in enumerate(_find_tensors(self.batches))}
         if tensors:
+            if (ranks := find_rank()[1]) > 1:  # The loss of a job also covers the batches of its other ranks.
+                tensors["ranks"] = torch.tensor(ranks)
             self.dataset = hash_tensors(tensors)[:16]
 
     def __call__(self) -> Iterator[Tensor | float]:

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils.data import DistributedSampler
 
 from peer.errors import ConfigError
 from peer.integrations.batches import BatchValidation, count_work, warn_of_fixed_order
@@ -37,13 +38,22 @@ logger = logging.getLogger(__name__)
 
 def add_callback(trainer: Any, swarm: Swarm, options: Options, package: str) -> None:
     """Add the callback that trains in the swarm. `package` is the one of Lightning's two packages that is in use."""
-    if trainer.world_size > 1:
-        raise ConfigError("distributed training is not supported; set devices=1 and run one peer per GPU instead")
+    _check_strategy(trainer.strategy)
     callback = type("SwarmCallback", (_Hooks, import_module(package).Callback), {})
     trainer.callbacks[:] = [
         callback(swarm, options),
         *(each for each in trainer.callbacks if not isinstance(each, _Hooks)),
     ]
+
+
+def _check_strategy(strategy: Any) -> None:
+    classes = {base.__name__ for base in type(strategy).__mro__}
+    is_ddp = "DDPStrategy" in classes and "DeepSpeedStrategy" not in classes
+    # The other start methods run only `fit` in new processes, so the script would never see the swarm's state.
+    if "SingleDeviceStrategy" not in classes and not (is_ddp and strategy._start_method == "popen"):
+        raise ConfigError(
+            "this strategy is not supported; use one device or strategy='ddp'. FSDP2 is supported in your own loop"
+        )
 
 
 class _Hooks:
@@ -75,7 +85,7 @@ class _Hooks:
             opt.register_state("scaler", scaler)
 
         # Unlike `seed_everything`, this sets no environment variable that would restore the seed later.
-        seed = derive_seed(opt, torch.initial_seed())
+        seed = derive_seed(opt, torch.initial_seed()) + trainer.global_rank
         random.seed(seed)
         np.random.seed(seed)
         torch.manual_seed(seed)
@@ -100,6 +110,13 @@ class _Hooks:
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         warn_of_fixed_order(trainer.train_dataloader)
+        # With DDP, Lightning inserts samplers whose seed would be the same in every job and after every restart.
+        loop = trainer.fit_loop
+        for loader in loop._combined_loader.flattened:
+            sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", getattr(loader, "sampler", None))
+            if isinstance(sampler, DistributedSampler):
+                self._changes.set(sampler, "seed", derive_seed(self._opt, sampler.seed))
+                iter(loop._data_fetcher)  # It may have fetched batches already.
 
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, batch_index: int) -> None:
         self._opt.record(work=count_work(batch, self._swarm.run.unit))

@@ -77,9 +77,13 @@ def _check_supported(trainer: Any) -> None:
             f"{', '.join(sorted(SUPPORTED))}, or wrap the optimizer of your own loop in peer.Optimizer"
         )
     args = trainer.args
-    is_distributed = args.world_size > 1 or trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled
+    parallelism = getattr(trainer.accelerator, "parallelism_config", None)
+    is_sharded = trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled or getattr(args, "fsdp", None)
     problems = {
-        "distributed training is not supported; run one peer per GPU instead": is_distributed,
+        "a Trainer can use DDP, but not FSDP or DeepSpeed; FSDP2 is supported in your own training loop": is_sharded,
+        "a Trainer can use only data parallelism; remove parallelism_config": (
+            parallelism is not None and parallelism.non_data_parallel_size > 1
+        ),
         "load_best_model_at_end would leave each peer with a different model; disable it": args.load_best_model_at_end,
         "auto_find_batch_size restarts the optimizer; disable it and set the batch size": args.auto_find_batch_size,
         "model_init replaces the model when training begins; pass model= instead": trainer.model_init is not None,
@@ -107,7 +111,7 @@ def _prepare(trainer: Any, swarm: Swarm, options: Options, changes: Changes) -> 
         opt.register_state("scaler", trainer.accelerator.scaler)
 
     seed = derive_seed(opt, args.seed if args.data_seed is None else args.data_seed)
-    set_seed(seed)
+    set_seed(seed + args.process_index)  # The samplers' seeds must be equal, since the ranks divide one order.
     changes.set(args, "seed", seed)  # TRL's own samplers use it.
     changes.set(trainer.accelerator.dataloader_config, "data_seed", seed)
     if not has_length(trainer.train_dataset) or getattr(args, "train_sampling_strategy", "") == "sequential":
@@ -176,7 +180,7 @@ def _record_steps(trainer: Any, opt: Optimizer, unit: str) -> Callable[..., Tens
         seen_tokens = trainer.state.num_input_tokens_seen
         loss: Tensor = training_step(model, inputs, *arguments, **options)
         if kind in GENERATING and unit == "tokens":  # One step generates the completions for several.
-            work = trainer.state.num_input_tokens_seen - seen_tokens
+            work = (trainer.state.num_input_tokens_seen - seen_tokens) // trainer.args.world_size
         elif kind in GENERATING and unit != "steps":
             work = trainer.args.per_device_train_batch_size
         opt.record(loss * trainer.current_gradient_accumulation_steps, work)

@@ -23,11 +23,8 @@ def check_supported(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     """Raise `ConfigError` if the model or the optimizer is not supported."""
     if not isinstance(model, nn.Module) or not isinstance(optimizer, torch.optim.Optimizer):
         raise ConfigError("peer.Optimizer expects a Swarm, an nn.Module and a torch.optim.Optimizer, in that order")
-    classes = {base.__name__ for module in model.modules() for base in type(module).__mro__}
-    if wrappers := classes & {"DistributedDataParallel", "FullyShardedDataParallel", "FSDPModule"}:
-        raise ConfigError(
-            f"{min(wrappers)} is not supported because only one rank would be updated; run one peer per GPU instead"
-        )
+    if wrappers := _module_classes(model) & {"FullyShardedDataParallel", "DeepSpeedEngine"}:
+        raise ConfigError(f"{min(wrappers)} is not supported; use DistributedDataParallel, or FSDP2's fully_shard")
     if any(nn.parameter.is_lazy(each) or each.is_meta for each in model.parameters()):
         raise ConfigError("the model has uninitialized parameters; materialize them, or run one forward pass first")
     state, known = state_of(model), set(model.parameters())
@@ -42,14 +39,35 @@ def check_supported(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
             f"{found} keeps its own copy of '{next(iter(state.weights))}' and the other weights, which would differ "
             "between peers; use an optimizer without one, such as AdamW with peer.Scheduler"
         )
+    may_shard = is_sharded(model)
     for name, weight in state.weights.items():
-        if type(weight.detach()) is not type(torch.empty(0, device=weight.device)) or weight.layout != torch.strided:
+        local = local_tensor(weight.detach()) if may_shard else weight.detach()
+        if type(local) is not type(torch.empty(0, device=weight.device)) or weight.layout != torch.strided:
             raise ConfigError(f"'{name}' is sharded, sparse or quantized and cannot be averaged; freeze this parameter")
         if weight.dtype != torch.float32:
             raise ConfigError(f"'{name}' must be float32, but got {weight.dtype}; use model.float() and autocast")
     for name, buffer in state.buffers.items():
         if not _survives_float32(buffer):
             raise ConfigError(f"buffer '{name}' cannot be sent as float32; register it with persistent=False")
+
+
+def is_sharded(model: nn.Module) -> bool:
+    """Return whether FSDP2's ``fully_shard`` has been applied to a model. This check avoids a slow import."""
+    return "FSDPModule" in _module_classes(model)
+
+
+def is_dtensor(tensor: Tensor) -> bool:
+    """Return whether a tensor is distributed over several processes."""
+    return hasattr(tensor, "device_mesh")
+
+
+def local_tensor(tensor: Tensor) -> Tensor:
+    """Return the part of a tensor that this process holds."""
+    return tensor.to_local() if hasattr(tensor, "to_local") else tensor
+
+
+def _module_classes(model: nn.Module) -> set[str]:
+    return {base.__name__ for module in model.modules() for base in type(module).__mro__}
 
 
 def _class_names(optimizer: torch.optim.Optimizer, depth: int = 8) -> Iterator[str]:

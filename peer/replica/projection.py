@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 
 import numpy as np
@@ -41,15 +41,22 @@ def project_weights(tensors: Mapping[str, Tensor]) -> Projection:
     return _project(sum((_fold(name, tensor)[0] for name, tensor in tensors.items()), np.zeros(WIDTH)))
 
 
-def project_frozen(tensors: Mapping[str, Tensor]) -> Projection:
-    """Return a projection in which each tensor has the same weight, so that a large one does not hide a small one."""
-    total = np.zeros(WIDTH)
-    for name, tensor in tensors.items():
-        folded, norm = _fold(name, tensor)
-        if norm:
-            total += folded / norm
-            total[_offset(f"{name} norm")] += math.log(norm)
-    return _project(total / math.sqrt(max(1, len(tensors))))
+def project_frozen(tensors: Mapping[str, Tensor], folds: Iterable[Tensor] = ()) -> Projection:
+    """Return a projection in which each tensor has the same weight, so that a large one does not hide a small one.
+
+    `folds` are the results of `fold_frozen` for further tensors.
+    """
+    parts = [*(fold_frozen(name, each) for name, each in tensors.items()), *(each.numpy() for each in folds)]
+    return _project(sum(parts, np.zeros(WIDTH)) / math.sqrt(max(1, len(parts))))
+
+
+def fold_frozen(name: str, tensor: Tensor) -> NDArray[np.float64]:
+    """Return the contribution of one tensor to `project_frozen`, with shape (`WIDTH`,)."""
+    folded, norm = _fold(name, tensor)
+    if norm:
+        folded /= norm
+        folded[_offset(f"{name} norm")] += math.log(norm)
+    return folded
 
 
 def _fold(name: str, tensor: Tensor) -> tuple[NDArray[np.float64], float]:

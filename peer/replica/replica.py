@@ -271,7 +271,9 @@ class Replica:
             self._fingerprint = Fingerprint(project_weights(self.state.weights), self._project_frozen())
 
     def _project_frozen(self) -> Projection:
-        return self._fingerprint.frozen if self._fingerprint else project_frozen(find_frozen(self.state))
+        if self._fingerprint:
+            return self._fingerprint.frozen
+        return project_frozen(find_frozen(self.state), self.state.unshared_folds.values())
 
     def finalize(self) -> None:
         """Make the weights of a replica that is done final, so that it ignores further deltas."""

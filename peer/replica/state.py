@@ -67,6 +67,7 @@ class State:
             time at which it would have begun without any interruption. It bounds what other peers can claim.
         unshared: The frozen parameters that every peer loads itself. They are neither saved nor sent.
         unshared_signs: `sample_signs` of `unshared`, which a joiner compares with those of its donor.
+        unshared_folds: `fold_frozen` of the unshared parameters that are too large for this process to hold.
     """
 
     weights: Tensors
@@ -88,6 +89,7 @@ class State:
     start_s: float = 0.0
     unshared: Tensors = field(default_factory=dict)
     unshared_signs: Mapping[str, int] = field(default_factory=dict)
+    unshared_folds: Tensors = field(default_factory=dict)
 
     @property
     def tokens(self) -> int:
@@ -128,12 +130,21 @@ class _LiveBuffers(Mapping[str, Tensor]):
 def state_of(model: nn.Module, with_frozen: bool = True) -> State:
     """Return a `State` that holds references to a model's tensors.
 
-    Tied parameters appear once. The names are the same with and without torch.compile and activation checkpointing.
+    Tied parameters appear once. The names do not depend on DDP, torch.compile and activation checkpointing.
     """
-    persistent = {_unwrap(name) for name in model.state_dict(keep_vars=True)}
-    paths = {_unwrap(name): name for name, _ in model.named_buffers() if _unwrap(name) in persistent}
+    ddp_paths = [name for name, each in model.named_modules() if isinstance(each, nn.parallel.DistributedDataParallel)]
+
+    def unwrap(name: str) -> str:
+        for path in ddp_paths:
+            prefix = f"{path}." if path else ""
+            if name.startswith(f"{prefix}module."):
+                name = prefix + name.removeprefix(f"{prefix}module.")
+        return _WRAPPERS.sub("", name)
+
+    persistent = {unwrap(name) for name in model.state_dict(keep_vars=True)}
+    paths = {unwrap(name): name for name, _ in model.named_buffers() if unwrap(name) in persistent}
     buffers = _LiveBuffers(model, paths)
-    parameters = {_unwrap(name): each for name, each in model.named_parameters()}
+    parameters = {unwrap(name): each for name, each in model.named_parameters()}
     weights: Tensors = {name: each for name, each in parameters.items() if each.requires_grad}
     weights |= {name: each for name, each in buffers.items() if is_statistic(name) and each.dtype == torch.float32}
     frozen: Tensors = {name: each for name, each in parameters.items() if name not in weights}
@@ -143,10 +154,6 @@ def state_of(model: nn.Module, with_frozen: bool = True) -> State:
         buffers=_LiveBuffers(model, {name: path for name, path in paths.items() if name not in weights}),
         unshared={} if with_frozen else frozen,
     )
-
-
-def _unwrap(name: str) -> str:
-    return _WRAPPERS.sub("", name)
 
 
 def is_statistic(name: str) -> bool:

@@ -136,28 +136,6 @@ class Validator:
         """Whether another measurement can run without exceeding the time budget `VALIDATION_SHARE`."""
         return (self._now() - self._ended_s) * VALIDATION_SHARE >= max(self._took_s, self.min_cost_s)
 
-    @profiled("validate")
-    def _batch_losses(self, eval_fn: EvalFn, cancelled: Callable[[], bool]) -> list[float]:
-        """Return the model's loss on each validation batch.
-
-        Raises:
-            Cancelled: If `cancelled` returns True.
-        """
-        losses = []
-        # The autocast cache may hold outdated copies of the weights.
-        torch.clear_autocast_cache()
-        with self._eval_mode(), torch.no_grad():
-            result: Any = eval_fn()
-            # Reject other return types, such as a (loss, accuracy) tuple.
-            if not isinstance(result, Real | Tensor | np.ndarray | list | Iterator):
-                raise ConfigError(f"eval_fn returned a {type(result).__name__}; return only the loss")
-            batches: Iterable[Any] = result if isinstance(result, list | Iterator) else [result]
-            for loss in batches:
-                if cancelled():
-                    raise Cancelled
-                losses.append(float(loss.mean() if isinstance(loss, Tensor | np.ndarray) else loss))
-        return losses
-
     @property
     def can_compare(self) -> bool:
         """Whether this peer has a function with which to measure the loss of another peer's model."""
@@ -195,8 +173,8 @@ class Validator:
             return None
         own = self.replica.state.model_tensors
         try:
-            with activity("measuring the validation loss"), _swap_tensors(own, tensors, self.folder):
-                losses = self._batch_losses(eval_fn, cancelled)
+            with activity("measuring the validation loss"), _swap_tensors(own, tensors, self.folder), self._eval_mode():
+                losses = collect_losses(eval_fn, cancelled)
         except (RuntimeError, MemoryError, OutOfMemory) as error:
             if not is_out_of_memory(error):
                 raise
@@ -330,6 +308,28 @@ class Validator:
     def _series(self) -> tuple[int, int]:
         """Training losses are comparable until the model is replaced or the data changes."""
         return self.replica.revision, self.replica.state.shard
+
+
+@profiled("validate")
+@torch.no_grad()
+def collect_losses(eval_fn: EvalFn, cancelled: Callable[[], bool] = bool) -> list[float]:
+    """Return the model's loss on each validation batch.
+
+    Raises:
+        Cancelled: If `cancelled` returns True.
+    """
+    torch.clear_autocast_cache()  # It may hold outdated copies of the weights.
+    result: Any = eval_fn()
+    # Reject other return types, such as a (loss, accuracy) tuple.
+    if not isinstance(result, Real | Tensor | np.ndarray | list | Iterator):
+        raise ConfigError(f"eval_fn returned a {type(result).__name__}; return only the loss")
+    batches: Iterable[Any] = result if isinstance(result, list | Iterator) else [result]
+    losses = []
+    for loss in batches:
+        if cancelled():
+            raise Cancelled
+        losses.append(float(loss.mean() if isinstance(loss, Tensor | np.ndarray) else loss))
+    return losses
 
 
 @contextmanager

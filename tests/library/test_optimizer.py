@@ -175,11 +175,7 @@ def test_a_profiler_shows_everything_that_runs_on_the_training_thread(tmp_path: 
 
 
 def sharded() -> Any:
-    from torch.distributed.fsdp import FSDPModule
-
-    model = nn.Linear(2, 2)
-    model.__class__ = type("FSDPLinear", (FSDPModule, nn.Linear), {})  # as fully_shard does
-    return model
+    return type("FullyShardedDataParallel", (nn.Linear,), {})(2, 2)  # The real one needs a GPU.
 
 
 @pytest.mark.parametrize(
@@ -297,7 +293,7 @@ def test_a_grad_scaler_that_skips_every_step_does_not_loop_forever(tmp_path: Pat
 def test_exchanges_can_read_the_weights_while_a_closure_runs(tmp_path: Path) -> None:
     with open_swarm(tmp_path) as swarm, ThreadPoolExecutor(1) as other_thread:
         opt = peer.Optimizer(swarm, model := small_cnn(), optim.SGD(model.parameters()))
-        view = WeightsView(opt._replica.state, opt._replica.lock)
+        view = WeightsView(opt._swarm.node._parts.replica.state, opt._swarm.node._parts.replica.lock)
         assert opt.step(lambda: other_thread.submit(view.norm).result(DEADLINE_S)) > 0
 
 

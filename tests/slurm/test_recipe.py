@@ -12,7 +12,7 @@ import pytest
 
 from peer.lm.manifest import Manifest
 from peer.replica.checkpoints import checkpoint_list
-from tests.library.test_preemption import LOOP, SWARM
+from tests.distributed.test_jobs import SCRIPT
 from tests.slurm.cluster import Cluster, missing, running_cluster
 from tests.support.process_swarm import STEP_S, tiny_config
 
@@ -106,8 +106,8 @@ def test_a_member_saves_before_its_time_limit_and_resumes_on_another_node(cluste
 
 
 def test_a_script_under_torchrun_survives_a_warning_and_a_preemption(cluster: Cluster) -> None:
-    (cluster.folder / "train.py").write_text(f"{SWARM}STEPS = 10**9{LOOP}")
-    job = Job(cluster, RECIPE, "torchrun", "--standalone", "--local-addr=127.0.0.1", "train.py", "job")
+    torchrun = ("torchrun", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2")
+    job = Job(cluster, RECIPE, *torchrun, str(SCRIPT), "job", "ddp", "--timed")
     job.wait_for_two("round")
     cluster.drain("node-a")
     cluster.call("scancel", "--batch", "--signal=USR1", job.id)

@@ -46,7 +46,7 @@ def measure_loss(model: nn.Module) -> float:
 
 def step(trainer: Trainer, optimizer: Optimizer) -> None:
     time.sleep(STEP_S)
-    replica = optimizer._replica
+    replica = optimizer._swarm.node._parts.replica
     rate = min(1.0, RATE * replica.lr_factor)
     with replica.lock.for_update():
         for chunk in split_matrices(trainer.model)[next(_steps) % PARTS :: PARTS]:

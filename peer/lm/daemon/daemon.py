@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
+import threading
 from collections.abc import Callable, Mapping
 from contextlib import closing, nullcontext
 from copy import copy
@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from peer import Optimizer
-from peer.errors import Unreachable
+from peer.distributed.job import Job
 from peer.events import EventRecord, Stop
 from peer.lm.daemon.config import Config
 from peer.lm.daemon.demo import fall_back_to_demo
@@ -24,7 +24,7 @@ from peer.lm.daemon.trackers import event_listener
 from peer.lm.data import huggingface, token_files
 from peer.lm.manifest import Manifest
 from peer.lm.models import hub_download
-from peer.lm.training.multi_gpu import WorkerGroup, is_worker, launch_workers, run_worker
+from peer.lm.training.multi_gpu import Worker, join_job, launch_job
 from peer.lm.training.trainer import Trainer
 from peer.monitoring.preparation import preparing
 from peer.monitoring.status import Status, update
@@ -56,7 +56,7 @@ class Daemon:
         config: The peer's settings.
         run: The run's manifest.
         home: The peer's data directory.
-        workers: The group of worker processes, if the peer trains on multiple GPUs.
+        job: The connection to the other ranks, if the peer trains on multiple GPUs.
         on_event: Callback that receives each record of the event log, as for `Swarm`.
         **options: Additional arguments passed to `Swarm`.
     """
@@ -66,7 +66,7 @@ class Daemon:
         config: Config,
         run: Manifest,
         home: Home,
-        workers: WorkerGroup | None = None,
+        job: Job | None = None,
         *,
         on_event: Callable[[EventRecord], None] | None = None,
         **options: Any,
@@ -74,7 +74,7 @@ class Daemon:
         self._config = config
         self._run = run
         self._home = home
-        self._workers = workers
+        self._job = job
         self._on_event = on_event
         self._status = Status()
         self._cores = CoreShare()
@@ -112,8 +112,8 @@ class Daemon:
                     training.cancel()
                 if not training.cancelled():
                     training.result()
-            if self._workers is not None and self._workers.faults:  # A worker process can also fail between steps.
-                raise Unreachable(self._workers.faults[0])
+            if self._job is not None and self._job.fault is not None:  # A rank can also fail between steps.
+                raise self._job.fault
         if swarm.is_one_model:
             self._explain_end_of_run()
         assert swarm.end is not None
@@ -136,7 +136,7 @@ class Daemon:
 
     def _train(self) -> None:
         info = self.swarm.info
-        self.trainer, eval_fn, private_fn = set_up_training(self._config, self._run, self._home, info, self._workers)
+        self.trainer, eval_fn, private_fn = set_up_training(self._config, self._run, self._home, info, self._job)
         with closing(self.trainer) as trainer:
             if trainer.device.type == "cpu":
                 lower_priority()
@@ -199,18 +199,22 @@ def main(config: Config, on_event: Callable[[EventRecord], None], options: Mappi
     Raises:
         PeerError: If the peer cannot start or fails while running.
     """
-    Home(config.home).create()
     raise_file_limit()
-    if is_worker(os.environ):
-        run_worker(WorkerGroup(os.environ), config.device)
-    limits = DownloadLimits(config, Home(config.home))
-    with huggingface.client.metered(config.rate_limits.throttle_download), hub_download.limited(limits):
-        with preparing(Home(config.home)):
-            chosen = fall_back_to_demo(config, options or {})
-        return _run_daemon(chosen, on_event, options if chosen is config else None)
+    with join_job() as job:
+        if job is not None and not job.is_leader:
+            with activity(""):
+                Worker(job, config.device).run()
+        Home(config.home).create()
+        limits = DownloadLimits(config, Home(config.home))
+        with huggingface.client.metered(config.rate_limits.throttle_download), hub_download.limited(limits):
+            with preparing(Home(config.home)):
+                chosen = fall_back_to_demo(config, options or {})
+            return _run_daemon(chosen, on_event, options if chosen is config else None, job)
 
 
-def _run_daemon(config: Config, on_event: Callable[[EventRecord], None], options: Mapping[str, Any] | None) -> Stop:
+def _run_daemon(
+    config: Config, on_event: Callable[[EventRecord], None], options: Mapping[str, Any] | None, joined: Job | None
+) -> Stop:
     home = Home(config.home)
     seen: set[str] = set()
 
@@ -220,16 +224,28 @@ def _run_daemon(config: Config, on_event: Callable[[EventRecord], None], options
 
     with open_run(config, home, options or {}, lambda: "start" in seen) as run:
         token_files.sweep(home.cache)
-        with event_listener(config, run, forward) as on_record, launch_workers(config.device, home.path) as workers:
-            daemon = Daemon(config, run, home, workers, on_event=on_record)
+        ranks = launch_job(config.device, home.path) if joined is None else nullcontext(joined)
+        with event_listener(config, run, forward) as on_record, ranks as job:
+            daemon = Daemon(config, run, home, job, on_event=on_record)
             with running_peer("web", "--home", str(home.path)) if config.web else nullcontext():
-                return asyncio.run(_run_until_signal(daemon))
+                return asyncio.run(_run_until_signal(daemon, job))
 
 
-async def _run_until_signal(daemon: Daemon) -> Stop:
+async def _run_until_signal(daemon: Daemon, job: Job | None) -> Stop:
+    has_saved = threading.Event()
+
     def leave() -> None:
         logger.info("leaving the swarm and saving completed steps and downloads. Interrupt again to force an exit")
         daemon.stop()
 
-    with on_shutdown_signal(leave):
-        return await daemon.run()
+    def save_after_fault(_: BaseException) -> None:
+        daemon.stop()
+        has_saved.wait()
+
+    if job is not None:
+        job.on_fault = save_after_fault
+    try:
+        with on_shutdown_signal(leave):
+            return await daemon.run()
+    finally:
+        has_saved.set()

@@ -58,7 +58,9 @@ def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo)
     own = f"; this peer reads {', '.join(config.data)}" if config.data else ""
     batch = _describe_batch(run.data)
     if trainer.data != run.data:
-        batch += f"; to fit its data, this peer uses {_describe_batch(trainer.data)}"
+        batch += (
+            f"; to fit its {'data' if run.is_pretrained else 'GPUs'}, this peer uses {_describe_batch(trainer.data)}"
+        )
     amendment = AmendmentStore(run, Home(config.home).amendment(run.run_id)).current
     budget = amendment.budget(run.tokens)
     steps = -(-budget // run.tokens_per_step) if budget else 0

@@ -13,6 +13,7 @@ from threading import Thread
 
 from torch import nn
 
+from peer.distributed.job import Job
 from peer.errors import ConfigError, PeerError
 from peer.events import TaskInfo
 from peer.lm.daemon.config import Config
@@ -27,7 +28,7 @@ from peer.lm.models import causal_lm, hub
 from peer.lm.models.adapter_files import is_adapter, read_adapter
 from peer.lm.training.gradient_accumulation import GradientAccumulator
 from peer.lm.training.host_memory import training_need
-from peer.lm.training.multi_gpu import DataParallelGradients, WorkerGroup, WorkerTask
+from peer.lm.training.multi_gpu import WorkerTask, choose_rank_device, distribute_gradients
 from peer.lm.training.placement import free_gpu_bytes, place_state
 from peer.lm.training.trainer import PrivateSample, Trainer, ValidationSet
 from peer.replica.checkpoints import checkpoint_list
@@ -54,7 +55,7 @@ logger = logging.getLogger(__name__)
 
 @activity("loading the model and the data")
 def set_up_training(
-    config: Config, run: Manifest, home: Home, info: TaskInfo, workers: WorkerGroup | None = None
+    config: Config, run: Manifest, home: Home, info: TaskInfo, job: Job | None = None
 ) -> tuple[Trainer, ValidationSet, PrivateSample]:
     """Build the model and open the data, recording their properties in `info`.
 
@@ -64,7 +65,7 @@ def set_up_training(
     Raises:
         ConfigError: If the device, the model or the data cannot be used, or if the machine has too little memory.
     """
-    device = config.device if workers is None else workers.device(config.device)
+    device = config.device if job is None else choose_rank_device(config.device, job.rank)
     backend = choose_backend(device, config.dtype, config.compile)
     if warning := unused_gpu_warning(device, backend.device):
         logger.warning("%s", warning)
@@ -74,14 +75,16 @@ def set_up_training(
     causal_lm.check_tokenizer_fits(run.config, tokenizer.vocabulary_size, run.data.sequence_length)
     data = select_data(config, run)
     fitted = with_own_batch(run, data, home.cache)
-    info.processes = 1 if workers is None else workers.size
+    info.processes = 1 if job is None else job.size
     need = training_need(fitted, backend, info.processes, free_gpu_bytes(backend))
     info.memory_bytes = need.total_bytes
     if warning := need.check():
         logger.warning("%s", warning)
+    if job is not None and not run.is_pretrained:  # A fine-tune has too little data to make up for fewer steps.
+        fitted = replace(fitted, data=replace(fitted.data, batch=fitted.data.batch * job.size))
     loader = SourceLoader(tokenizer, fitted.data.sequence_length, run.shards, run.seed, home.cache)
     reader = loader.open(data.train)
-    gradients = _gradient_accumulator(config, run, fitted.data, home, backend, workers)
+    gradients = _gradient_accumulator(config, run, fitted.data, home, backend, job)
     release_freed_memory()  # On a GPU, this includes the copy of the model that was built on the CPU.
     shapes = shapes_of(causal_lm.trained_parameters(gradients.model))
     placement = place_state(fitted, backend, shapes, free_gpu_bytes(backend))
@@ -171,7 +174,7 @@ def _initial_model(config: Config, run: Manifest, home: Home) -> nn.Module:
 
 
 def _gradient_accumulator(
-    config: Config, run: Manifest, data: DataConfig, home: Home, backend: Backend, workers: WorkerGroup | None
+    config: Config, run: Manifest, data: DataConfig, home: Home, backend: Backend, job: Job | None
 ) -> GradientAccumulator:
     batch, length = data.batch, data.sequence_length
     if run.lora:
@@ -182,10 +185,10 @@ def _gradient_accumulator(
             load_weights(model, read_adapter(config.init, model, run.config))
     else:
         model = _initial_model(config, run, home)
-    if workers is None:
+    if job is None:
         return GradientAccumulator(model, backend, batch, length)
-    logger.info("splitting each batch across %d processes", workers.size)
-    task = WorkerTask(run.config, -(-batch // workers.size), length, config.dtype, config.compile)
+    logger.info("%d processes form this peer, and share each batch of %d sequences", job.size, batch)
+    task = WorkerTask(run.config, -(-batch // job.size), length, config.dtype, config.compile)
     if run.lora:
         task = replace(task, lora=asdict(run.lora), base=str(base))
-    return DataParallelGradients(workers, model, task, backend)
+    return distribute_gradients(job, model, task, backend)

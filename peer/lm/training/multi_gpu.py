@@ -1,25 +1,20 @@
-"""Data parallelism within one peer: one process per GPU. Rank 0 is the daemon (the leader), and the others are workers.
+"""`peer join` on several GPUs: a `peer.distributed` job whose leader is the daemon, and whose followers are workers.
 
-Only the leader holds the training state and performs I/O. At each step, the leader broadcasts the weights and the
-batch. Every process then computes the gradients for its share of the batch, and the gradients are summed on the leader.
-This scheme transfers as many bytes as an all-reduce, but it stores the optimizer state only once and needs no extra
-messages for deltas or outer steps. Frozen parameters and buffers are sent again only when training restarts.
+The leader reads each batch, and every rank computes the gradients of a part of it. The gradients are summed on the
+leader only, because no other rank runs the optimizer. Together with the broadcast of the weights, a step thus transfers
+as many bytes as one with DDP. The model is not wrapped in DDP, so each rank can adapt its micro-batches to its memory.
 
-The processes are started either by torchrun or by the leader. Workers always exit when the leader does. This module has
-been tested with Gloo on CPUs, but not yet with NCCL.
+The processes are started either by torchrun or by the leader.
 """
 
 from __future__ import annotations
 
-import itertools
-import json
 import logging
 import os
 import signal
 import socket
-import threading
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -31,30 +26,23 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from peer.errors import Unreachable
+from peer.distributed.job import LEADER, Job
+from peer.distributed.rendezvous import find_rank
+from peer.distributed.replication import ReplicatedModel
+from peer.errors import OutOfMemory, Unreachable
 from peer.lm.device import Backend, choose_backend
 from peer.lm.models import causal_lm
 from peer.lm.models.lora import LoraConfig
 from peer.lm.models.packing import count_labels
 from peer.lm.training.gradient_accumulation import GradientAccumulator
 from peer.system.cpu import avoid_fragmentation, keep_freed_memory, lower_priority
-from peer.system.signals import STOP_SIGNALS
+from peer.system.signals import STOP_SIGNALS, exit_process
 from peer.system.subprocesses import ChildProcess, ChildProcesses, core_count
 
-LEADER = 0
 LOOPBACK = "127.0.0.1"
 
-START_TIMEOUT = timedelta(minutes=30)
-"""Timeout for the initial rendezvous."""
-
-WORKER_TIMEOUT = timedelta(minutes=30)
-"""Maximum time that the leader waits for a worker, which may be loading or compiling the model."""
-
-IDLE_TIMEOUT = timedelta(days=365)
-"""Timeout for idle workers. The value is large because the leader may pause for weeks.
-
-Regardless of this timeout, workers are notified immediately when the leader exits.
-"""
+TIMEOUT = timedelta(minutes=30)
+"""Timeout of the process group. A rank may be this late because it is loading or compiling the model."""
 
 logger = logging.getLogger(__name__)
 
@@ -82,227 +70,142 @@ class WorkerTask:
     base: str = ""
 
 
-def has_several_processes(environment: Mapping[str, str]) -> bool:
-    """Return whether torchrun's environment variables specify more than one process."""
-    return "RANK" in environment and int(environment.get("WORLD_SIZE", "1")) > 1
-
-
-def is_worker(environment: Mapping[str, str]) -> bool:
-    """Return whether this process has a rank other than 0."""
-    return has_several_processes(environment) and environment["RANK"] != str(LEADER)
-
-
-class WorkerGroup:
-    """Collective operations among the processes of a peer.
-
-    Messages are sent over Gloo, and tensors over the default backend of their device.
-
-    All processes call the same methods in the same order. The methods raise `Unreachable` if a process has exited.
-
-    Attributes:
-        faults: Descriptions of the workers that terminated prematurely.
-    """
-
-    def __init__(self, environment: Mapping[str, str]) -> None:
-        self.faults: list[str] = []
-        with _unreachable_if_lost():
-            dist.init_process_group(timeout=START_TIMEOUT)
-            timeout = WORKER_TIMEOUT if dist.get_rank() == LEADER else IDLE_TIMEOUT
-            self._tensors = dist.new_group(timeout=timeout)
-            self._messages = dist.new_group(backend="gloo", timeout=timeout)
-            self._exits = dist.new_group(backend="gloo", timeout=timeout)
-        self.rank = dist.get_rank()
-        self.size = dist.get_world_size()
-        self.local_rank = int(environment.get("LOCAL_RANK", self.rank))
-
-    def device(self, names: str) -> str:
-        """Select this process's device from the --device list."""
-        several = names.split(",")
-        if len(several) > 1:
-            return several[self.local_rank % len(several)]
-        on_cuda = names == "cuda" or (names == "auto" and torch.cuda.is_available())
-        return f"cuda:{self.local_rank}" if on_cuda else names
-
-    def broadcast_bytes(self, message: bytes = b"") -> bytes:
-        """Broadcast the leader's message and return it. Workers call this method without an argument."""
-        with _unreachable_if_lost():
-            size = torch.tensor([len(message)])
-            dist.broadcast(size, LEADER, self._messages)
-            content = torch.frombuffer(bytearray(message) or bytearray(int(size)), dtype=torch.uint8)
-            dist.broadcast(content, LEADER, self._messages)
-            return content.numpy().tobytes()
-
-    def broadcast_model(self, model: nn.Module, with_fixed: bool) -> None:
-        """Copy the leader's trainable parameters, and optionally all other tensors, to the workers."""
-        tensors = causal_lm.trained_parameters(model) | (causal_lm.fixed_tensors(model) if with_fixed else {})
-        with _unreachable_if_lost():
-            # On workers, the tensors are created locally and are already contiguous, so the broadcast updates them in
-            # place.
-            for tensor in tensors.values():
-                dist.broadcast(tensor.data.contiguous(), LEADER, self._tensors)
-
-    def reduce_gradients(self, parameters: Sequence[Tensor], loss: Tensor) -> Tensor:
-        """Sum the gradients of all processes into the leader's parameters, and return the sum of the losses.
-
-        A parameter's gradient remains None if it is None in every process.
-        """
-        has_grad = [float(parameter.grad is not None) for parameter in parameters]
-        sums = torch.cat([loss.reshape(1).float(), torch.tensor(has_grad, device=loss.device)])
-        with _unreachable_if_lost():
-            dist.all_reduce(sums, group=self._tensors)
-            for each in itertools.compress(parameters, sums[1:].tolist()):
-                each.grad = (torch.zeros_like(each) if each.grad is None else each.grad).contiguous()
-                dist.reduce(each.grad, LEADER, group=self._tensors)
-        return sums[0]
-
-    def end_workers(self, status: int = 0) -> None:
-        """Signal the workers to exit with the given status."""
-        for rank in range(1, self.size):
-            with suppress(RuntimeError):  # the worker has already exited
-                dist.send(torch.tensor([status]), rank, self._exits)
-
-    def exit_with_leader(self) -> None:
-        """Exit as soon as the leader calls `end_workers` or dies."""
-
-        def watch() -> None:
-            status = torch.ones(1, dtype=torch.int64)
-            with suppress(RuntimeError):
-                dist.recv(status, LEADER, self._exits)
-            os._exit(int(status))
-
-        threading.Thread(target=watch, name="leader-watch", daemon=True).start()
+def choose_rank_device(names: str, rank: int) -> str:
+    """Select a rank's device from the value of --device."""
+    local_rank = int(os.environ.get("LOCAL_RANK", rank))
+    several = names.split(",")
+    if names in ("auto", "cuda") and torch.cuda.is_available():
+        several = [f"cuda:{index}" for index in range(torch.cuda.device_count())]
+    return several[local_rank % len(several)]
 
 
 class DataParallelGradients(GradientAccumulator):
-    """The leader's `GradientAccumulator`, which splits each batch across all processes."""
+    """A `GradientAccumulator` that splits each batch across the ranks. Only the leader calls its public methods."""
 
-    def __init__(self, workers: WorkerGroup, model: nn.Module, task: WorkerTask, backend: Backend) -> None:
+    def __init__(self, job: Job, model: nn.Module, task: WorkerTask, backend: Backend) -> None:
         super().__init__(model, backend, task.batch, task.length)
-        self._workers = workers
-        self._task = task
-        self._unreduced = False
-        self._fixed_sent = bool(task.lora)
-        workers.broadcast_bytes(json.dumps(asdict(task)).encode())
-        self._parameters = list(causal_lm.trained_parameters(model).values())
+        self._job = job
+        self._copies = ReplicatedModel(job, self.model, share_frozen=not task.lora)
+        self._parameters = causal_lm.trained_parameters(model)
+        self._is_replaced = True
+        job.register(self._accumulate_part, self._reduce)
 
     def begin(self) -> None:
         """Start or restart training. Frozen parameters are sent again, because they may have changed."""
         super().begin()
-        self._fixed_sent = bool(self._task.lora)
+        self._is_replaced = True
 
     def accumulate(self, windows: NDArray[np.int64], share: float = 1.0, scale: float = 1.0) -> Tensor | None:
-        """Accumulate the gradients of a batch across all processes (see `GradientAccumulator.accumulate`)."""
-        # The leader abandoned the previous batch, but the workers are still waiting to reduce its gradients.
-        if self._unreduced:
-            self._reduce(torch.zeros((), device=self.backend.device))
-            self.zero_grad()
-        header = {"count": len(windows), "share": share, "scale": scale, "fixed": not self._fixed_sent}
-        self._workers.broadcast_bytes(json.dumps(header).encode())
-        self._workers.broadcast_bytes(windows.tobytes())
-        self._workers.broadcast_model(self.model, not self._fixed_sent)
-        self._fixed_sent = self._unreduced = True
-        loss = super().accumulate(*_own_share(windows, share, self._workers), scale)
-        return None if loss is None else self._reduce(loss)
+        """Accumulate the gradients of a batch across all ranks (see `GradientAccumulator.accumulate`)."""
+        self._copies.update_ranks(self._is_replaced)
+        self._is_replaced = False
+        parts = self._job.command(self._accumulate_part, torch.tensor(windows), share, scale)
+        losses, names, memory_errors = zip(*parts, strict=True)
+        if problem := next(filter(None, memory_errors), None):
+            raise OutOfMemory(problem)
+        if None in losses:
+            return None
+        # A gradient remains None if it is None on every rank.
+        self._job.command(self._reduce, sorted(set().union(*names)))
+        return torch.tensor(sum(losses))
 
-    def _reduce(self, loss: Tensor) -> Tensor:
-        total = self._workers.reduce_gradients(self._parameters, loss)
-        self._unreduced = False
-        return total
+    def _accumulate_part(self, batch: Tensor, share: float, scale: float) -> list[Any]:
+        """Gather each rank's part of the loss, the names of its gradients, and its out-of-memory error."""
+        windows = batch.numpy()
+        own = np.array_split(windows, self._job.size)[self._job.rank]
+        self.zero_grad()
+        try:
+            loss = super().accumulate(own, share * count_labels(own) / count_labels(windows), scale)
+        except OutOfMemory as error:
+            return self._job.gather((None, [], str(error)))
+        names = [name for name, each in self._parameters.items() if each.grad is not None]
+        return self._job.gather((None if loss is None else float(loss), names, ""))
 
-
-def run_worker(workers: WorkerGroup, device: str) -> NoReturn:
-    """Compute this process's share of each batch until the leader requests a shutdown.
-
-    The `device` argument is the value of the --device option.
-
-    Raises:
-        ConfigError: If the device does not exist or has too little memory.
-    """
-    for number in STOP_SIGNALS:
-        # Workers ignore the signal, because the leader also receives it and then stops them.
-        signal.signal(number, signal.SIG_IGN)
-    workers.exit_with_leader()
-    task = WorkerTask(**json.loads(workers.broadcast_bytes()))
-    backend = choose_backend(workers.device(device), task.dtype, task.compile)
-    if backend.device.type == "cpu":
-        (avoid_fragmentation if task.lora else keep_freed_memory)()
-        lower_priority()
-    if task.lora:
-        model = LoraConfig(**task.lora).load(Path(task.base), task.config, backend.dtype, device=backend.device)
-    else:
-        model = causal_lm.build_model(task.config, seed=0)
-    gradients = GradientAccumulator(model, backend, task.batch, task.length)
-    gradients.plan_memory(task.config)
-    parameters = list(causal_lm.trained_parameters(model).values())
-    logger.info("worker process %d is using %s", workers.rank, backend)
-    while True:
-        header = json.loads(workers.broadcast_bytes())
-        windows = np.frombuffer(workers.broadcast_bytes(), np.int64).reshape(header["count"], -1)
-        workers.broadcast_model(model, header["fixed"])
-        loss = gradients.accumulate(*_own_share(windows, header["share"], workers), header["scale"])
-        assert loss is not None  # Only the leader can abandon a batch.
-        workers.reduce_gradients(parameters, loss)
-        gradients.zero_grad()
+    def _reduce(self, names: list[str]) -> None:
+        for name in names:
+            weight = self._parameters[name]
+            weight.grad = (torch.zeros_like(weight) if weight.grad is None else weight.grad).contiguous()
+            dist.reduce(weight.grad, LEADER)
 
 
-def _own_share(windows: NDArray[np.int64], share: float, workers: WorkerGroup) -> tuple[NDArray[np.int64], float]:
-    """Return the sequences assigned to this process from a batch, along with the weight of their gradient."""
-    own = np.array_split(windows, workers.size)[workers.rank]
-    return own, share * count_labels(own) / count_labels(windows)
+class Worker:
+    """A rank other than the leader. `device` is the value of --device."""
+
+    def __init__(self, job: Job, device: str) -> None:
+        self._job = job
+        self._device = device
+        job.register(self.load_model)
+
+    def run(self) -> NoReturn:
+        """Follow the leader's commands, and exit when the leader does.
+
+        Raises:
+            PeerError: If this rank or another one has failed.
+        """
+        for number in STOP_SIGNALS:  # The leader also receives the signal, and needs its workers until it has saved.
+            signal.signal(number, signal.SIG_IGN)
+        self._job.on_departure = lambda: exit_process(0)
+        while True:
+            self._job.follow()
+
+    def load_model(self, values: dict[str, Any]) -> None:
+        """Prepare for the `WorkerTask` with the given fields. This command does nothing on the leader."""
+        job = self._job
+        if job.is_leader:
+            return
+        task = WorkerTask(**values)
+        backend = choose_backend(choose_rank_device(self._device, job.rank), task.dtype, task.compile)
+        if backend.device.type == "cpu":
+            (avoid_fragmentation if task.lora else keep_freed_memory)()
+            lower_priority()
+        if task.lora:
+            model = LoraConfig(**task.lora).load(Path(task.base), task.config, backend.dtype, device=backend.device)
+        else:
+            model = causal_lm.build_model(task.config, seed=0)
+        DataParallelGradients(job, model, task, backend).plan_memory(task.config)
+        logger.info("rank %d of %d is training on %s; rank 0 reports the progress", job.rank, job.size, backend)
+
+
+def distribute_gradients(job: Job, model: nn.Module, task: WorkerTask, backend: Backend) -> DataParallelGradients:
+    """On the leader, make the workers load their models, and return the accumulator that uses them."""
+    job.command(Worker(job, str(backend.device)).load_model, asdict(task))
+    return DataParallelGradients(job, model, task, backend)
+
+
+# ---------------------------------------------------------------- starting the ranks
 
 
 @contextmanager
-def _unreachable_if_lost() -> Iterator[None]:
-    """Convert torch.distributed errors to `Unreachable`."""
-    try:
-        yield
-    except torch.cuda.OutOfMemoryError:
-        raise
-    except (RuntimeError, ValueError) as error:
-        first_line = (str(error).splitlines() or [""])[0]
-        raise Unreachable(
-            f"the worker processes have lost their connection ({first_line}); check the output of the process that "
-            "exited first, then restart the peer"
-        ) from error
-
-
-# ---------------------------------------------------------------- starting workers
-
-
-@contextmanager
-def launch_workers(device: str, home: Path) -> Iterator[WorkerGroup | None]:
-    """Set up the peer's process group for the duration of the context.
-
-    One process is used for each comma-separated entry of `device`. This function starts the processes unless torchrun
-    has already done so.
-
-    Yields:
-        The process group, or None if there is only one process. If a worker terminates prematurely, the failure is
-        recorded in `WorkerGroup.faults` and this process receives SIGTERM.
-    """
-    count = len(device.split(","))
-    if count == 1 and not has_several_processes(os.environ):
+def join_job(check: Callable[[], None] | None = None) -> Iterator[Job | None]:
+    """Connect to the ranks that torchrun's environment variables describe. Yields None if there are no others."""
+    if find_rank()[1] == 1:
         yield None
         return
-    leaving, faults = threading.Event(), list[str]()
+    job = Job(check)
+    try:
+        dist.init_process_group(timeout=TIMEOUT)
+        yield job
+    finally:
+        job.close()
 
-    def watch(worker: ChildProcess) -> None:
-        status = worker.process.wait()
-        if not leaving.is_set() and not faults:
-            faults.append(f"a worker process exited with status {status}{worker.log_tail()}")
-            logger.error(faults[0])
-            os.kill(os.getpid(), signal.SIGTERM)
 
-    with ExitStack() as stack:
-        if not has_several_processes(os.environ):
-            children = stack.enter_context(ChildProcesses(home, max(1, core_count() // count)))
-            for worker in _start_workers(children, device, count, home):
-                threading.Thread(target=watch, args=(worker,), name="process-watch", daemon=True).start()
-        workers = WorkerGroup(os.environ)
-        workers.faults = faults
-        stack.callback(workers.end_workers)
-        stack.callback(leaving.set)  # runs first
-        yield workers
+@contextmanager
+def launch_job(device: str, home: Path) -> Iterator[Job | None]:
+    """Start a worker for each entry of the --device list but the first, and then act like `join_job`."""
+    count = len(device.split(","))
+    if count == 1:
+        yield None
+        return
+
+    def check_workers() -> None:
+        for rank, worker in enumerate(workers, 1):
+            if (status := worker.process.poll()) is not None:
+                raise Unreachable(f"rank {rank} has exited with status {status}{worker.log_tail()}")
+
+    with ChildProcesses(home, max(1, core_count() // count)) as children:
+        workers = list(_start_workers(children, device, count, home))
+        with join_job(check_workers) as job:
+            yield job
 
 
 def _start_workers(children: ChildProcesses, device: str, count: int, home: Path) -> Iterator[ChildProcess]:

@@ -232,7 +232,7 @@ def _map_parts(file: Path, metadata: dict[str, Any], parts: Collection[str]) -> 
     trees = metadata["files"][file.name]["parts"]
     try:
         with safe_open(file, framework="pt") as tensors:
-            return {part: _decode_tree(tree, read_tensor) for part, tree in trees.items() if part in parts}
+            return {part: decode_tree(tree, read_tensor) for part, tree in trees.items() if part in parts}
     except (OSError, SafetensorError) as error:
         raise DamagedCheckpoint(file.parent, f"{file.name}: {error}") from error
 
@@ -441,14 +441,15 @@ def encode_tree(value: object, path: str, tensors: Tensors) -> Any:
     raise ConfigError(f"'{path}' has unsupported type {type(value).__name__}; expected a tensor, number or string")
 
 
-def _decode_tree(tree: Any, read_tensor: Callable[[str], Tensor]) -> Any:
+def decode_tree(tree: Any, read_tensor: Callable[[str], Tensor]) -> Any:
+    """Invert `encode_tree`, given a function that returns a tensor by its name."""
     if isinstance(tree, list):
-        return [_decode_tree(each, read_tensor) for each in tree]
+        return [decode_tree(each, read_tensor) for each in tree]
     if not isinstance(tree, dict):
         return tree
     ((kind, content),) = tree.items()
     builders: dict[str, Callable[[Any], Any]] = {"tensor": read_tensor, "dict": dict, "list": list, "tuple": tuple}
-    return builders[kind](_decode_tree(content, read_tensor))
+    return builders[kind](decode_tree(content, read_tensor))
 
 
 def _fsync(path: Path) -> None:

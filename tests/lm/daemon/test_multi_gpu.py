@@ -57,6 +57,9 @@ def test_multi_device_peer_exchanges_and_its_workers_exit_with_it(swarm: Process
     swarm.wait_for_exchanges("several", "ordinary")
     below = workers(swarm, "several")
     assert len(below) == 1
+    swarm.until(lambda: swarm.events("several", "round"))
+    first = swarm.events("several", "round")[0]
+    assert first["tokens"] == 2 * swarm.manifest.tokens_per_step * first["steps"]
     swarm.stop("several")
     swarm.until(lambda: gone(below))
 
@@ -78,7 +81,7 @@ def test_peer_saves_and_exits_when_a_worker_is_killed(swarm: ProcessSwarm, is_pa
     (worker,) = workers(swarm, "several")
     os.kill(worker, signal.SIGKILL)
     assert several.wait(DEADLINE_S) == 75
-    assert "a worker process exited with status -9" in swarm.log("several")
+    assert "rank 1 has died" in swarm.log("several")
     assert "Traceback" not in swarm.log("several")
     assert saved_round(swarm, "several") >= 1
     assert [event["reason"] for event in swarm.events("several", "stop")] == ["error"]

@@ -1,28 +1,25 @@
-"""Launched by torchrun from `test_multi_gpu.py`; checks that several processes match a single process."""
+"""Launched as a job by `test_multi_gpu.py`; checks that several processes match a single process."""
 
 from __future__ import annotations
 
 import copy
-import os
-import signal
-import sys
 import time
 from datetime import timedelta
 
 import numpy as np
 import torch
-from torch import nn
 
 import peer.lm.training.multi_gpu
+from peer.distributed.job import Job
 from peer.lm.device import Backend
 from peer.lm.models import causal_lm
 from peer.lm.training.gradient_accumulation import GradientAccumulator
-from peer.lm.training.multi_gpu import LEADER, DataParallelGradients, WorkerGroup, WorkerTask, run_worker
+from peer.lm.training.multi_gpu import Worker, WorkerTask, distribute_gradients, join_job
 
 CPU = Backend(torch.device("cpu"))
 LENGTH, BATCH = 16, 7
 PAUSE_S = 20.0
-"""Longer than the startup timeout of the process group."""
+"""Longer than the timeout of the process group."""
 
 ROFORMER = {
     "model_type": "roformer",
@@ -43,23 +40,10 @@ def close(a: torch.Tensor, b: torch.Tensor) -> bool:
     return torch.allclose(a, b, rtol=1e-4, atol=1e-6)
 
 
-def gradients_of_some_are_those_of_all_and_of_none_are_none(workers: WorkerGroup) -> None:
-    parameters = [nn.Parameter(torch.zeros(2, 3)), nn.Parameter(torch.zeros(5)), nn.Parameter(torch.zeros(()))]
-    parameters[0].grad = torch.full((2, 3), 1.0 + workers.rank)
-    if workers.rank == workers.size - 1:
-        parameters[1].grad = torch.arange(5.0)
-    total = workers.reduce_gradients(parameters, torch.tensor(10.0**workers.rank))
-    if workers.rank == LEADER:
-        assert float(total) == sum(10.0**rank for rank in range(workers.size))
-        assert parameters[0].grad.tolist() == [[float(sum(range(1, workers.size + 1)))] * 3] * 2
-        assert parameters[1].grad is not None and parameters[1].grad.tolist() == [0, 1, 2, 3, 4]
-        assert parameters[2].grad is None
-
-
-def lead(workers: WorkerGroup) -> None:
+def lead(job: Job) -> None:
     model = causal_lm.build_model(TASK.config, seed=3)  # differs from the workers' seed
     alone = GradientAccumulator(copy.deepcopy(model), CPU, BATCH, LENGTH)
-    team = DataParallelGradients(workers, model, TASK, CPU)
+    team = distribute_gradients(job, model, TASK, CPU)
     draw = np.random.default_rng(0)
 
     def same(sequences: int, scale: float = 1.0) -> None:
@@ -97,22 +81,13 @@ def lead(workers: WorkerGroup) -> None:
 
 def main() -> None:
     torch.set_num_threads(1)
-    peer.lm.training.multi_gpu.START_TIMEOUT = timedelta(seconds=PAUSE_S - 5)
-    peer.lm.training.multi_gpu.WORKER_TIMEOUT = timedelta(seconds=PAUSE_S - 5 if sys.argv[1:] == ["hang"] else 200)
-    workers = WorkerGroup(os.environ)
-    if sys.argv[1:] == ["hang"] and workers.rank != LEADER:
-        signal.pause()
-    gradients_of_some_are_those_of_all_and_of_none_are_none(workers)
-    if workers.rank != LEADER:
-        run_worker(workers, "cpu")
-    try:
-        lead(workers)
-        if sys.argv[1:] == ["die"]:
-            os._exit(9)
-    except BaseException:
-        workers.end_workers(1)
-        raise
-    workers.end_workers()
+    peer.lm.training.multi_gpu.TIMEOUT = timedelta(seconds=PAUSE_S - 5)
+    causal_lm.build_model(TASK.config, seed=0)  # The imports must not count against that timeout.
+    with join_job() as job:
+        assert job is not None
+        if not job.is_leader:
+            Worker(job, "cpu").run()
+        lead(job)
     print("the same as one")
 
 
