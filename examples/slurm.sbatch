@@ -1,7 +1,7 @@
 #!/bin/bash
 # Runs a peer as a Slurm job that saves before its time limit and requeues itself. See docs/clusters.md.
 #
-#   sbatch --gres gpu:4 --input link.txt examples/slurm.sbatch peer join - --home ~/our-run
+#   sbatch --gres gpu:2 --input link.txt examples/slurm.sbatch peer join - --home ~/our-run --device cuda:0,cuda:1
 #   sbatch --gres gpu:4 examples/slurm.sbatch torchrun --standalone --nproc-per-node gpu train.py
 #
 #SBATCH --job-name=peerloom
