@@ -208,6 +208,8 @@ def examples(*lines: str) -> str:
 
 def _join_link_parts(context: click.Context, parameter: click.Parameter, parts: tuple[str, ...]) -> str | None:
     """Reassemble a join link that was split into several arguments by line breaks."""
+    if parts == ("-",) and "TORCHELASTIC_RUN_ID" in os.environ and os.environ.get("RANK") != "0":
+        return None  # The ranks share their standard input, and only the first one needs the link.
     if parts == ("-",):  # Other users of this machine can read the arguments of a process.
         parts = (click.prompt("Paste the link", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.read(),)
     refuse_empty("the link", parts)

@@ -48,7 +48,11 @@ It is short, because the script may have failed: an exit hook cannot tell ``sys.
 """
 
 LAST_STEP_TIMEOUT_S = 10.0
-"""Time for which a job that has received a signal waits for the end of its step, to save the state of all ranks."""
+WARNED_STEP_TIMEOUT_S = 120.0
+"""Time for which a job that has received a signal waits for the end of its step, to save the state of all ranks.
+
+Launchers usually kill a job after 30 seconds, whereas a warning from Slurm leaves minutes.
+"""
 
 _OPEN: dict[Swarm, int] = {}
 """The swarms that are open outside of a ``with`` block, and the id of the process that has opened each."""
@@ -245,6 +249,8 @@ class Swarm:
         Args:
             error: The exception that has ended training, if any. It is recorded in the event log.
         """
+        if self.job is not None and self.job.size > 1 and self.job.is_connected:
+            error = error or sys.exception()  # In a `finally` clause, this rank may be the only one that closes.
         is_collective = self._opened_by == runtime.current().thread_id() and has_process_group()
         if error is None and self.job is not None and self.job.is_connected and is_collective:
             self._lead("close()", self._leave)  # The other ranks contribute to the checkpoint.
@@ -356,9 +362,11 @@ class Swarm:
                 logger.info("received %s; saving and leaving the swarm", number.name)
                 self.stop()
                 if self.job is not None and self.job.size > 1:
-                    self.job.wait_closed(CHECKPOINT_GRACE_S if self._leader else LAST_STEP_TIMEOUT_S)
+                    is_warning = number != signal.SIGTERM and "SLURM_JOB_ID" in os.environ
+                    step_timeout_s = WARNED_STEP_TIMEOUT_S if is_warning else LAST_STEP_TIMEOUT_S
+                    self.job.wait_closed(CHECKPOINT_GRACE_S if self._leader else step_timeout_s)
                 self._leave()
-                if self.job is not None and self.job.fault is None:
+                if self.job is not None:
                     self.job.close()
             finally:
                 pass_on()

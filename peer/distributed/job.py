@@ -77,6 +77,7 @@ class Job:
         self._commands: dict[str, Callable[..., Any]] = {}
         self._leading_thread: threading.Thread | None = None
         self._is_in_command = False
+        self._calls: dict[int, str | None] = {}  # the call that each rank is in
         self._gathers = 0
         self._group: dist.ProcessGroup | None = None
         self._earlier_collectives = 0
@@ -123,6 +124,11 @@ class Job:
             The result of `call`, on all ranks.
         """
         with self._failing_together():
+            if self._group is not None and not has_process_group():
+                raise ConfigError(
+                    f"the process group was destroyed before {name}; destroy it after the swarm is closed"
+                )
+            self._calls[self.rank] = name
             calls = self.gather((name, argument))
             if self.is_leader:
                 for rank, (other, _) in enumerate(calls):
@@ -140,6 +146,7 @@ class Job:
                 self._send("data", (None, result))
             else:
                 result = self.follow()
+        self._calls[self.rank] = None
         if self.is_finished:
             self.close()
         return result
@@ -175,6 +182,15 @@ class Job:
             return [value, *map(self._receive, self._inboxes)]
         self._send("data", value)
         return []
+
+    def wait_for_collectives(self, device: torch.device) -> None:
+        """Call this before the result of a collective enters the leader's state.
+
+        On a GPU, a collective that is aborted after a fault raises nothing, and leaves arbitrary values behind.
+        """
+        if self.is_leader and device.type == "cuda":
+            torch.cuda.current_stream(device).synchronize()
+        self._check_connected()
 
     def fail(self, error: BaseException) -> None:
         """End the job because the caller has met an exception, which the caller must also raise."""
@@ -222,8 +238,10 @@ class Job:
                 self._changed.wait_for(lambda: self._closed.is_set() or LEADER in self._departed, timeout_s)
 
     def close(self) -> None:
-        """Disconnect from the other ranks. After a fault, this first waits until the leader has saved."""
-        if self.fault is not None:
+        """Disconnect from the other ranks. The leader must have saved. After a fault, a follower waits for that."""
+        if self.fault is not None and self.is_leader:
+            self._report(self.fault)
+        elif self.fault is not None:
             self._closed.wait()
         self._disconnect()
 
@@ -268,6 +286,8 @@ class Job:
             match kind:
                 case "data":
                     self._inboxes[rank].append(content)
+                case "heartbeat":
+                    self._calls[rank] = content
                 case "stop":
                     self.on_stop()
                 case "interrupt":
@@ -283,10 +303,11 @@ class Job:
     def _watch(self) -> None:
         with self._changed:
             while not self._changed.wait_for(lambda: not self.is_connected, HEARTBEAT_S):
-                self._send("heartbeat")
+                self._send("heartbeat", self._calls.get(self.rank))
                 self._watchdog.record_heartbeat(self.rank, self._position)
                 if problem := self._watchdog.check(HEARTBEAT_S, _find_timeout_s()):
-                    self._record_fault(RankFailure(problem))
+                    places = [f"Rank {rank} is in {name}" for rank, name in sorted(self._calls.items()) if name]
+                    self._record_fault(RankFailure(". ".join([problem, *places[:1]])))
         if (fault := self.fault) is None:
             return
         if isinstance(fault, RankFailure):

@@ -90,9 +90,10 @@ class JobStepper:
         job.register(self._receive_progress, self._evaluate, self._gather_registered)
         functions = [name for name in ("eval_fn", "private_eval_fn") if getattr(options, name) is not None]
         setup = shapes_of(self._own.weights), [functions, options.share_frozen]
-        extra_state = job.lead("peer.Optimizer()", partial(self._join, node), setup)
-        if extra_state and not job.is_leader:
-            model.load_state_dict(extra_state, strict=False)
+        # All ranks receive the saved objects now, because they disconnect at once if the run is already over.
+        self._saved: dict[str, Any] = job.lead("peer.Optimizer()", partial(self._join, node), setup)
+        if MODULES_KEY in self._saved and not job.is_leader:
+            model.load_state_dict(self._saved[MODULES_KEY], strict=False)
 
     @property
     def finished(self) -> bool:
@@ -126,15 +127,12 @@ class JobStepper:
             raise ConfigError(f"'{name}' is sharded; save it with torch.distributed.checkpoint instead")
         is_replicated = isinstance(stateful, REPLICATED)
 
-        def find_saved(_: object) -> list[Any]:
-            extra = self._leader.replica.state.extra
-            if is_replicated:
-                self._leader.register_state(name, stateful)
-            return [extra[name], *extra.get(RANKS_KEY, {}).get(name, ())] if name in extra else []
-
-        saved = self._lead(f"register_state({name!r})", find_saved)
-        if saved and not (is_replicated and self._job.is_leader):
-            restore_object(stateful, saved[self._job.rank if self._job.rank < len(saved) else 0])
+        self._lead(f"register_state({name!r})", lambda _: None)
+        if is_replicated and self._job.is_leader:
+            self._leader.register_state(name, stateful)
+        elif name in self._saved:
+            states = [self._saved.pop(name), *self._saved.get(RANKS_KEY, {}).get(name, ())]
+            restore_object(stateful, states[self._job.rank if self._job.rank < len(states) else 0])
         if not is_replicated:
             self._per_rank[name] = stateful
 
@@ -193,7 +191,7 @@ class JobStepper:
         replica.state_hooks.append(self._collect_state)
         replica.load_hooks.append(self._record_load)
         self._job.return_hooks.append(self._update_followers)
-        return replica.state.extra.get(MODULES_KEY)
+        return dict(replica.state.extra)
 
     def _step(self, contributions: list[Any]) -> None:
         steps = [RankStep(*each) for each in contributions]
@@ -201,7 +199,10 @@ class JobStepper:
             self._check_data_parallel(steps)
         losses = [each.loss for each in steps if each.loss is not None]
         work = sum(each.work for each in steps)
+        self._job.wait_for_collectives(self._leader.replica.device)
         self._leader.step(None, sum(losses) / len(losses) if losses else None, work)
+        if self._per_rank and self._job.can_command and self._leader.progress.round != self.progress.round:
+            self._collect_registered()
 
     def _check_data_parallel(self, steps: list[RankStep]) -> None:
         """Make sure that the leader's gradients contain the work of all ranks."""
@@ -238,9 +239,17 @@ class JobStepper:
             with suppress(Exception):
                 if self._mirror is not None and not self._is_loaded:
                     self._mirror.gather_optimizer_state()
-                own, *others = self._job.command(self._gather_registered)
-                self._collected = deepcopy(own) | {RANKS_KEY: {name: [each[name] for each in others] for name in own}}
+                self._collect_registered()
+        elif self._mirror is not None or self._per_rank:
+            logger.warning(
+                "the job has stopped within a step. The weights are saved, but the ranks' registered states are those "
+                "of the last round, and the state of a sharded optimizer is that of the previous checkpoint"
+            )
         return self._collected
+
+    def _collect_registered(self) -> None:
+        own, *others = self._job.command(self._gather_registered)
+        self._collected = deepcopy(own) | {RANKS_KEY: {name: [each[name] for each in others] for name in own}}
 
     def _wrap(self, name: str) -> EvalFn | None:
         def evaluate() -> list[float]:

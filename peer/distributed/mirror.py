@@ -138,6 +138,7 @@ class MirroredModel:
     def _gather(self, shards: Mapping[str, Tensor], mirror: Tensors) -> None:
         for name, shard in shards.items():
             whole = _gather_tensor(shard)
+            self._job.wait_for_collectives(self._device)
             if self._job.is_leader:
                 mirror[name].copy_(whole)
 
@@ -168,6 +169,7 @@ class MirroredModel:
             for slot, value in slots.items():
                 if isinstance(value, Tensor):
                     slots[slot] = _gather_tensor(value).to("cpu" if self._job.is_leader else "meta", copy=True)
+            self._job.wait_for_collectives(self._device)
             if self._job.is_leader:
                 self.optimizer.state[self.state.weights[name]] = slots
 

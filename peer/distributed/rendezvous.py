@@ -72,16 +72,19 @@ def connect_ranks(timeout_s: float, check: Callable[[], None] | None) -> dict[in
     if size == 1:
         return {}
     try:
-        store = _open_store(rank, timeout_s)
+        store = open_store(rank, timeout_s)
         return {0: _dial(store, rank, timeout_s)} if rank else _accept(store, size, timeout_s, check)
     except dist.DistError as error:
         raise ConfigError(f"rank {rank} cannot use the job's store ({str(error).splitlines()[0]}); {ADVICE}") from None
 
 
-def _open_store(rank: int, timeout_s: float) -> Store:
+def open_store(rank: int, timeout_s: float) -> Store:
+    """Return the store of the process group, or else the one at MASTER_ADDR, which rank 0 or torchrun serves."""
     if has_process_group():
         assert dist.group.WORLD is not None
         return dist.group.WORLD.get_group_store()
+    if _stores:
+        return _stores[0]
     host, port = (os.environ.get(name, "") for name in ("MASTER_ADDR", "MASTER_PORT"))
     if not (host and port.isdecimal()):
         raise ConfigError(f"WORLD_SIZE is set, but MASTER_ADDR or MASTER_PORT is not; {ADVICE}")
@@ -91,7 +94,20 @@ def _open_store(rank: int, timeout_s: float) -> Store:
             with suppress(OSError), socket.create_connection((host, int(port)), HANDSHAKE_TIMEOUT_S):
                 break
     timeout = timedelta(seconds=timeout_s)
-    _stores.append(TCPStore(host, int(port), None, is_server, timeout, wait_for_workers=False, multi_tenant=True))
+    # The store has no authentication, and by default it listens on all interfaces.
+    listener = socket.create_server((host, int(port))).detach() if is_server and host == "127.0.0.1" else None
+    _stores.append(
+        TCPStore(
+            host,
+            int(port),
+            None,
+            is_server,
+            timeout,
+            wait_for_workers=False,
+            multi_tenant=True,
+            master_listen_fd=listener,
+        )
+    )
     return _stores[-1]
 
 

@@ -59,8 +59,8 @@ class Watchdog:
                 return f"rank {rank} has not responded for {timeout_s:.0f} s"
             if self._behind_s[rank] > timeout_s:
                 return (
-                    f"rank {rank} has kept the others waiting for {timeout_s:.0f} s. If it is only busy, raise the "
-                    "timeout of init_process_group"
+                    f"rank {rank} has kept the others waiting for {timeout_s:.0f} s. Check that all ranks take the "
+                    "same number of steps. If one is only busy, raise the timeout of init_process_group"
                 )
         return None
 

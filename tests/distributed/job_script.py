@@ -125,6 +125,8 @@ while not opt.finished:
                 raise ValueError("a bad batch")
             case "exit":
                 raise SystemExit(3)
+            case "break":
+                break
             case "hang":
                 time.sleep(3600)
             case "SIGSTOP" | "SIGKILL" | "SIGTERM":
@@ -138,6 +140,6 @@ if args.shape == "fsdp":
         assert isinstance(each, DTensor) and len(each.to_local()) <= -(-len(each) // size), name
 whole = {name: (each.full_tensor() if isinstance(each, DTensor) else each).clone() for name, each in tensors.items()}
 save_file(whole, args.home.with_suffix(f".{rank}.safetensors"))
-print(f"one model: {is_one_model}")
+print(f"one model: {is_one_model}, after batch {batches.state['step']}")
 if args.shape != "plain":
     dist.destroy_process_group()

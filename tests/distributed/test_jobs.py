@@ -56,6 +56,10 @@ def test_a_lone_job_equals_a_plain_peer_across_a_restart(processes: Processes) -
             loss, plain_loss = (processes.events(each, kind)[-1]["loss"] for each in (shape, "plain"))
             assert loss == pytest.approx(plain_loss, rel=1e-4)
 
+    (rerun := start(processes, "ddp")).succeed()
+    steps = saved_state(processes, "plain").step
+    assert all(rerun.log(rank).count(f"one model: True, after batch {steps}") == 2 for rank in range(2))
+
 
 @pytest.mark.parametrize("options", [(), ("--adapter",)], ids=["full", "adapter"])
 def test_jobs_of_different_shapes_end_on_one_model_although_a_rank_is_killed(
@@ -96,6 +100,7 @@ def test_jobs_of_different_shapes_end_on_one_model_although_a_rank_is_killed(
     [
         ("ddp", "raise", "rank 1 has failed: ValueError('a bad batch')"),
         ("ddp", "exit", "rank 1 has left"),
+        ("ddp", "break", "Rank 1 is in finish()"),
         ("ddp", "SIGSTOP", "rank 1 has "),
         ("fsdp", "hang", "rank 2 has kept the others waiting"),
     ],

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 import os
+import secrets
 import signal
 import socket
 from collections.abc import Callable, Iterator
@@ -27,7 +28,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from peer.distributed.job import LEADER, Job
-from peer.distributed.rendezvous import find_rank
+from peer.distributed.rendezvous import find_rank, open_store
 from peer.distributed.replication import ReplicatedModel
 from peer.errors import OutOfMemory, Unreachable
 from peer.lm.device import Backend, choose_backend
@@ -84,6 +85,8 @@ class DataParallelGradients(GradientAccumulator):
 
     def __init__(self, job: Job, model: nn.Module, task: WorkerTask, backend: Backend) -> None:
         super().__init__(model, backend, task.batch, task.length)
+        if backend.device.type == "cuda" and backend.device.index is not None:
+            torch.cuda.set_device(backend.device)  # Otherwise, every rank would also take memory on the first GPU.
         self._job = job
         self._copies = ReplicatedModel(job, self.model, share_frozen=not task.lora)
         self._parameters = causal_lm.trained_parameters(model)
@@ -126,6 +129,7 @@ class DataParallelGradients(GradientAccumulator):
             weight = self._parameters[name]
             weight.grad = (torch.zeros_like(weight) if weight.grad is None else weight.grad).contiguous()
             dist.reduce(weight.grad, LEADER)
+        self._job.wait_for_collectives(self.backend.device)
 
 
 class Worker:
@@ -183,7 +187,10 @@ def join_job(check: Callable[[], None] | None = None) -> Iterator[Job | None]:
         return
     job = Job(check)
     try:
-        dist.init_process_group(timeout=TIMEOUT)
+        # When torchrun restarts a job, its store still has the addresses of the previous processes.
+        prefix = job.lead("peer join", lambda _: secrets.token_hex())
+        store = dist.PrefixStore(prefix, open_store(job.rank, TIMEOUT.total_seconds()))  # type: ignore[attr-defined]
+        dist.init_process_group(store=store, rank=job.rank, world_size=job.size, timeout=TIMEOUT)
         yield job
     finally:
         job.close()
@@ -211,6 +218,8 @@ def launch_job(device: str, home: Path) -> Iterator[Job | None]:
 def _start_workers(children: ChildProcesses, device: str, count: int, home: Path) -> Iterator[ChildProcess]:
     with socket.create_server((LOOPBACK, 0)) as probe:
         common = {"MASTER_ADDR": LOOPBACK, "MASTER_PORT": str(probe.getsockname()[1]), "WORLD_SIZE": str(count)}
+    loopback_interface = socket.if_indextoname(1)
+    common |= {name: os.environ.get(name, loopback_interface) for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")}
     environments = [common | {"RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(count)]
     os.environ.update(environments[LEADER])  # These variables are read by torch.distributed.
     arguments = ("join", "--home", str(home), "--device", device)

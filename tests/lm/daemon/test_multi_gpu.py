@@ -15,7 +15,7 @@ from tests.support.process_swarm import DEADLINE_S, PEER, ProcessSwarm, children
 
 pytestmark = pytest.mark.realtime
 
-TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "--no-python", "--")
+TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "--no-python")
 TWO_DEVICES = ("--device", "cpu,cpu")
 
 
@@ -33,7 +33,7 @@ def saved_round(swarm: ProcessSwarm, name: str) -> int:
 
 def test_two_processes_under_torchrun_are_one_peer_of_a_swarm(swarm: ProcessSwarm) -> None:
     swarm.join("ordinary")
-    swarm.command = [*TORCHRUN, PEER]
+    swarm.command = [*TORCHRUN, "--max-restarts=1", "--", PEER]
     torchrun = swarm.join("several")
     swarm.wait_for_exchanges("several", "ordinary")
     swarm.until(lambda: len(swarm.events("several", "round")) >= 3)
@@ -42,10 +42,15 @@ def test_two_processes_under_torchrun_are_one_peer_of_a_swarm(swarm: ProcessSwar
     assert {event["partner"] for event in swarm.events("ordinary", "exchange")} == {start["peer_id"]}
     # The processes may start so late that they download a model whose loss has reached a plateau.
     assert swarm.events("several", "round")[-1]["loss"] < swarm.events("ordinary", "round")[0]["loss"]
+    (worker,) = (each for each in psutil.Process(torchrun.pid).children() if each.pid != start["pid"])
+    worker.kill()
+    swarm.until(lambda: len(swarm.events("several", "start")) == 2)
+    rounds = len(swarm.events("several", "round"))
+    swarm.until(lambda: len(swarm.events("several", "round")) > rounds)
     below = children(torchrun.pid)
     torchrun.send_signal(signal.SIGTERM)
     torchrun.wait(DEADLINE_S)
-    (stop,) = swarm.events("several", "stop")
+    _, stop = swarm.events("several", "stop")
     assert (stop["reason"], stop["round"]) == ("signal", saved_round(swarm, "several"))
     del swarm.processes["several"]  # torchrun's exit status is not the peer's
     swarm.until(lambda: gone(below))
@@ -57,6 +62,9 @@ def test_multi_device_peer_exchanges_and_its_workers_exit_with_it(swarm: Process
     swarm.wait_for_exchanges("several", "ordinary")
     below = workers(swarm, "several")
     assert len(below) == 1
+    store_port = int(psutil.Process(min(below)).environ()["MASTER_PORT"])
+    listening = [each.laddr for each in psutil.net_connections() if each.status == psutil.CONN_LISTEN]
+    assert [each.ip for each in listening if each and each.port == store_port] == ["127.0.0.1"]
     swarm.until(lambda: swarm.events("several", "round"))
     first = swarm.events("several", "round")[0]
     assert first["tokens"] == 2 * swarm.manifest.tokens_per_step * first["steps"]
