@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Collection
 from functools import partial
 
 from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.pacing import Pacer, SweepTimer
 from peer.membership.member_list import MemberList
+from peer.net.records.member import Claims
 from peer.net.records.summary import NON_IID_ADVICE
 from peer.replica.replica import Replica
 from peer.system import runtime
@@ -22,6 +24,8 @@ MIN_OWN_RATIO, MIN_LARGEST_RATIO = 0.5, 0.1
 
 An honest slow peer trails the fast ones, so its deltas may raise the loss. They are discarded all the same.
 """
+
+LARGE_BATCH_RATIO = 1.5
 
 MAX_SWEEP_ROUNDS = 10
 """Number of rounds needed to exchange the whole model once, above which an alarm is raised."""
@@ -92,12 +96,23 @@ class SwarmObserver:
         outliers = {name for name, speed in speeds.items() if speed > REPORTED_EXCESS * replica.max_speed}
         largest = max((replica.cap_weight(each.summary.work_weight) for each in trainers), default=0.0)
         min_weight = max(MIN_OWN_RATIO * replica.work_weight, MIN_LARGEST_RATIO * largest)
-        trailing = {each.peer_id for each in trainers if each.summary.work_weight < min_weight}
+        trailing = {
+            each.peer_id
+            for each in trainers
+            if each.summary.work_weight < min_weight or self._takes_fewer_steps(each.claims)
+        }
         online = {each.peer_id for each in self._members.live}
         harmful = online & self._stats.trust.distrusted - trailing
         may_differ = harmful and not self._run.exchange.non_iid
         advice = ". ".join(filter(None, [NON_IID_ADVICE if may_differ else "", self._block_advice]))
         self._stats.report_distrusted(online, harmful, outliers, advice)
+
+    def _takes_fewer_steps(self, claims: Claims) -> bool:
+        """Return whether a partner has larger batches and fewer steps. It trails while gradients have little noise."""
+        clock = self._replica.clock
+        step_work = claims.step_work or 0.0
+        step_s = step_work / (claims.tokens_per_s or math.inf)
+        return step_work > LARGE_BATCH_RATIO * clock.mean_step_work and step_s > clock.step_s
 
     def _check_upload(self) -> None:
         """Raise an alarm if this peer uploads too little for the model size."""
