@@ -147,8 +147,9 @@ class ExchangeDriver:
         # If the stream has failed, the receiving task reports the reason, which may be an Abort from the partner.
         with suppress(Unreachable):
             while True:
-                # Frames start small, so that the partner can time its download even if a leg is short.
-                frame_bytes = max(MIN_FRAME_BYTES, min(self._stream.frame_bytes, protocol.sent_bytes // 2))
+                frame_bytes = self._stream.frame_bytes
+                if not self._stream.is_paced:  # Frames start small, so that the partner can time even a short download.
+                    frame_bytes = max(MIN_FRAME_BYTES, min(frame_bytes, protocol.sent_bytes // 2))
                 if (message := protocol.next_message(frame_bytes)) is not None:
                     await self._stream.send(message, self._max_s)
                 elif protocol.ended:

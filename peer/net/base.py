@@ -225,6 +225,10 @@ class Stream(Protocol):
         """Whether the stream's traffic passes through a relay. Relays have limited bandwidth."""
 
     @property
+    def is_paced(self) -> bool:
+        """Whether frames leave at a rate that this peer chooses, rather than as fast as the connection allows."""
+
+    @property
     def frame_bytes(self) -> int:
         """The payload size that currently suits a frame, which is at most `MAX_FRAME_BYTES`."""
 

@@ -38,7 +38,7 @@ from peer.net.identity import (
     root_certificate,
     signer_of,
 )
-from peer.net.ledbat import MAX_FRAME_BYTES
+from peer.net.ledbat import MAX_FRAME_BYTES, UNPACED_FRAME_BYTES
 from peer.net.limits import RateLimits
 from peer.net.wire.peer_pb2 import DESCRIPTOR, Message
 from peer.net.wire.peer_pb2_grpc import add_RelayServicer_to_server
@@ -54,7 +54,7 @@ The stricter limits of `peer.net.limits` apply once the calling peer has been id
 
 MAX_MESSAGE_BYTES = 4 << 20
 
-MAX_INCOMING_MESSAGE_BYTES = (1 << 20) + 4096
+MAX_INCOMING_MESSAGE_BYTES = MAX_FRAME_BYTES + 4096
 """Maximum size of a message that the server accepts, in bytes. Clients never send more than one frame per message."""
 
 HANDSHAKE_TIMEOUT_S, IDLE_S = 10, 240
@@ -114,7 +114,8 @@ class _GrpcStream:
     """Base class for both ends of a stream. Each instance wraps a gRPC call that has `read` and `write` methods."""
 
     is_relayed = False
-    frame_bytes = MAX_FRAME_BYTES
+    is_paced = False
+    frame_bytes = UNPACED_FRAME_BYTES
 
     def __init__(self, call: Any, limits: RateLimits) -> None:
         self.sent_bytes = 0

@@ -48,11 +48,24 @@ It rises with the square root of how far the rate is below the capacity, as in S
 that jitter cannot keep a peer at the floor.
 """
 
-FRAME_S, MIN_FRAME_BYTES = 0.012, 2048
-"""Duration and minimum size of a frame. Its packets leave in one burst, which adds to the queue."""
+SHORT_FRAME_S, LONG_FRAME_S, LONG_FRAME_BITS_PER_S = 0.012, 0.03, 16e6
+"""The duration of a frame grows in proportion to the rate between these two, and is long from the given rate on.
 
-MAX_FRAME_BYTES = 64 * 1024
-"""Maximum payload size of a frame in bytes."""
+A message costs about the same CPU time whatever its size. But its packets leave in one burst, which adds to the queue,
+and the queue of a thin uplink is the hardest to keep short.
+"""
+
+MIN_FRAME_BYTES, MAX_FRAME_BYTES = 2048, 1 << 20
+"""Bounds on the payload of a frame. Only the last one of a transfer may be smaller."""
+
+UNPACED_FRAME_BYTES = 64 * 1024
+"""Payload of a frame if the rate is unknown. It reaches even a slow partner before that times out."""
+
+REPORT_FRAMES = 4
+"""A sender asks for a report after the duration of this many frames, or earlier if its window needs one."""
+
+MIN_REPORT_BYTES = 4000
+"""Minimum payload between two reports, which is half of the smallest window."""
 
 START_WINDOW_BYTES, MIN_WINDOW_BYTES = 16 * 1024, 8 * 1024
 
@@ -71,7 +84,7 @@ NEAR_CAPACITY = 0.9
 DELIVERY_SAMPLES = 6
 """Number of response times over which the highest rate of delivery is kept, as in BBR."""
 
-MAX_LATE_SHARE, LATE_REPORTS = 0.2, 100
+MAX_LATE_SHARE, LATE_REPORTS = 0.2, 50
 """The router's queue *overflows* if this share of most partners' last reports is a round trip later than the rest.
 
 TCP needs that long to repair a loss. A busy CPU delays far fewer messages by as much.
@@ -172,6 +185,9 @@ class Window:
         self.size_bytes = float(START_WINDOW_BYTES)
         self._sent_bytes = 0
         self._acked_bytes = 0
+        self._asked_bytes = 0
+        self._asked_s = -math.inf
+        self._is_starting = True
 
     @property
     def is_full(self) -> bool:
@@ -180,17 +196,24 @@ class Window:
 
     @property
     def frame_bytes(self) -> int:
-        """The size of a frame of which two fit into the window."""
-        return int(self.size_bytes / 2)
+        """The size of a frame. Once the window has met a queue, two fit into it, so that one is always in transit."""
+        return int(self.size_bytes if self._is_starting else self.size_bytes / 2)
 
-    def record_frame(self, size_bytes: int) -> None:
-        """Record that a frame has been sent."""
+    def record_frame(self, size_bytes: int, now_s: float, report_s: float) -> bool:
+        """Record that a frame is sent, and return whether it asks for a report, which is due every `report_s`."""
         self._sent_bytes += size_bytes
+        min_bytes = MIN_REPORT_BYTES if now_s >= self._asked_s + report_s else self.size_bytes // 2
+        if self._sent_bytes - self._asked_bytes < min_bytes:
+            return False
+        self._asked_bytes = self._sent_bytes
+        self._asked_s = now_s
+        return True
 
     def acknowledge(self, total_bytes: int, queue_s: float, target_s: float) -> int:
         """Record how much the partner has received, and with which delay. Return the newly acknowledged bytes."""
         new_bytes = max(0, min(total_bytes, self._sent_bytes) - self._acked_bytes)
         off_target = max(-0.5, 1 - queue_s / (WINDOW_TARGETS * target_s))
+        self._is_starting &= off_target > 0.5
         if off_target < 0 or 2 * (self._sent_bytes - self._acked_bytes) >= self.size_bytes:
             self.size_bytes = max(MIN_WINDOW_BYTES, self.size_bytes + off_target * new_bytes)
         self._acked_bytes += new_bytes
@@ -282,7 +305,7 @@ class RateController:
         self._overflow_s = 0.0
         self._limited_s = 0.0  # time for which the rate has held frames back since the last report
         self._floored_s = 0.0  # time since the estimate has reached the floor
-        self._calm_s = 60.0  # the same since the queue was last near the target
+        self._calm_s = 60.0  # time for which the rate has held frames back since the queue was near the target
 
     @property
     def bandwidth(self) -> Bandwidth:
@@ -296,9 +319,20 @@ class RateController:
         scale = math.sqrt(min(1 / FLOOR, max(1.0, self._capacity / self._estimate)))
         return max(scale * TARGET_S, self.transmission_s(MIN_FRAME_BYTES))
 
+    @property
+    def frame_s(self) -> float:
+        """The duration of a frame. A queue that overflows has no room for a long one."""
+        share = 0.0 if self._overflow_s else min(1.0, self.rate / LONG_FRAME_BITS_PER_S)
+        return max(SHORT_FRAME_S, share * LONG_FRAME_S)
+
+    @property
+    def report_s(self) -> float:
+        """The time between two reports on a stream."""
+        return REPORT_FRAMES * self.frame_s
+
     def frame_bytes(self, lag_s: float = 0.0) -> int:
         """Return the size of a frame, if the slower of the two machines needs `lag_s` to handle a message."""
-        return max(MIN_FRAME_BYTES, int(self.rate * max(FRAME_S, 2 * lag_s) / 8))
+        return min(MAX_FRAME_BYTES, max(MIN_FRAME_BYTES, int(self.rate * max(self.frame_s, 2 * lag_s) / 8)))
 
     def transmission_s(self, size_bytes: int) -> float:
         """Return the time for which a message occupies the connection."""
@@ -320,8 +354,19 @@ class RateController:
 
     # ------------------------------------------------------------------ reports
 
-    def report(self, partner: str, acked_bytes: int, queue_s: float, rtt_s: float, now_s: float) -> None:
-        """Adapt the rate to the queueing delay of a message to a partner, whose route has the given base RTT."""
+    def report(
+        self, partner: str, acked_bytes: int, queue_s: float, rtt_s: float, now_s: float, late_s: float = 0.0
+    ) -> None:
+        """Adapt the rate to a partner's report.
+
+        Args:
+            partner: The partner's id.
+            acked_bytes: The payload that has arrived since its last report on the same stream.
+            queue_s: The queueing delay of the fastest of those messages.
+            rtt_s: The round-trip time of the route with empty queues.
+            now_s: The current time.
+            late_s: The time by which the last of those messages was slower than the fastest.
+        """
         frame_s = self.transmission_s(MIN_FRAME_BYTES)
         target_s = self.target_s
         response_s = max(RESPONSE_S, RESPONSE_ROUND_TRIPS * rtt_s, RESPONSE_FRAMES * frame_s)
@@ -334,7 +379,7 @@ class RateController:
         voter.confirmed = self._estimate * target_s / max(target_s, voter.queue_s)
         # Near the user's limit, messages are delayed by this peer's own token bucket.
         is_below_limit = self._delivery.bits_per_s < NEAR_CAPACITY * self._max_bits_per_s
-        is_late = is_below_limit and queue_s - voter.queue_s > max(rtt_s, WINDOW_TARGETS * target_s)
+        is_late = is_below_limit and queue_s + late_s - voter.queue_s > max(rtt_s, WINDOW_TARGETS * target_s)
         voter.late_share = _approach(voter.late_share, is_late, 1 / LATE_REPORTS)
         known = [each for each in dict(self._voters).values() if now_s - each.heard_s < KNOWN_S]
         known.sort(key=lambda each: -each.heard_s)

@@ -10,6 +10,7 @@ from threading import Lock
 from typing import Any
 
 from peer.errors import Refusal
+from peer.net.ledbat import LONG_FRAME_S
 from peer.system import runtime
 
 MAX_INCOMING_STREAMS = 64
@@ -218,7 +219,8 @@ class RateLimits:
 
 
 def _bucket(bits_per_s: float | None) -> TokenBucket | None:
-    return None if bits_per_s is None else TokenBucket(bits_per_s, BURST_BYTES)
+    """Return a bucket that holds a paced frame, whose wait would otherwise be taken for a queue in the router."""
+    return None if bits_per_s is None else TokenBucket(bits_per_s, max(BURST_BYTES, LONG_FRAME_S * bits_per_s / 8))
 
 
 async def _wait(bucket: TokenBucket | None, size_bytes: int, closed: asyncio.Future[Any]) -> bool:

@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from peer.errors import PeerError, Unreachable
 from peer.net.base import Access, BootstrapFailure, Member, Reachability, Serve, StaleLink, Stream
 from peer.net.dht_keys import SwarmSize, key_of
-from peer.net.ledbat import MAX_FRAME_BYTES, MIN_FRAME_BYTES, Bandwidth
+from peer.net.ledbat import MIN_FRAME_BYTES, UNPACED_FRAME_BYTES, Bandwidth
 from peer.net.lookup import look_up
 from peer.net.records.liveness import RETENTION_S
 from peer.net.wire.peer_pb2 import Message
@@ -357,6 +357,7 @@ class _End:
         self._remote = remote
         self.peer_id = remote.peer_id
         self.is_relayed = False
+        self.is_paced = False
         self.sent_bytes = 0
         self.received_bytes = 0
         self.over = False  # no longer sends or receives
@@ -368,7 +369,7 @@ class _End:
     @property
     def frame_bytes(self) -> int:
         """The payload that this end's uplink carries in `FRAME_S` seconds."""
-        return int(max(MIN_FRAME_BYTES, min(MAX_FRAME_BYTES, FRAME_S * self._own.connection.up_bits_per_s / 8)))
+        return int(max(MIN_FRAME_BYTES, min(UNPACED_FRAME_BYTES, FRAME_S * self._own.connection.up_bits_per_s / 8)))
 
     async def send(self, message: Message, timeout_s: float) -> None:
         """Send a message as soon as the other side's inbox has room."""

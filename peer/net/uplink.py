@@ -1,7 +1,7 @@
 """Paces the streams of a peer, and measures their delay for `peer.net.ledbat`.
 
 Every message carries the time at which it was sent, and echoes the timestamps of one that has arrived, as in NTP.
-While frames are arriving, the receiver sends messages that consist of nothing else. Users of a stream see none of this,
+Some frames ask for a *report*, which is a message that consists of nothing else. Users of a stream see none of this,
 but they have to keep receiving while they send frames.
 """
 
@@ -20,9 +20,6 @@ from peer.net.ledbat import RateController, Route, Window, max_wait_s
 from peer.net.wire.peer_pb2 import Echo, Message
 from peer.system import runtime
 from peer.system.tasks import Notifier
-
-REPORT_BYTES = 4000
-"""The receiver sends an echo once this many bytes of frames have arrived, which is half of the smallest window."""
 
 MAX_LAG_S = 0.1
 """Maximum time that a machine is believed to need for handling a message."""
@@ -88,7 +85,7 @@ class PacedStream:
         self._sending = asyncio.Lock()
         self._echo: Echo | None = None  # of the fastest message since the last echo
         self._frame_bytes = 0  # received so far
-        self._echoed_bytes = 0
+        self._is_report_due = False
         self._window = Window()
         self._acknowledged = Notifier()
         self._partner_lag_s = 0.0
@@ -110,20 +107,29 @@ class PacedStream:
         return self._stream.is_relayed
 
     @property
+    def is_paced(self) -> bool:
+        """Whether frames wait for their turn."""
+        return self._uplink.is_paced
+
+    @property
     def frame_bytes(self) -> int:
         """The size of a frame that hardly delays other traffic, and that both machines can keep up with."""
         if not self._uplink.is_paced:
             return self._stream.frame_bytes
         lag_s = max(self._uplink.lag_s, self._partner_lag_s)
-        return min(self._stream.frame_bytes, self._window.frame_bytes, self._uplink.controller.frame_bytes(lag_s))
+        return min(self._window.frame_bytes, self._uplink.controller.frame_bytes(lag_s))
 
     async def send(self, message: Message, timeout_s: float) -> None:
         """Send a message, after waiting for its turn if it is a frame."""
         self._has_blocks |= message.HasField("state_header")
-        if self._uplink.is_paced and self._is_frame(message):
-            await self._wait_for_turn(message.ByteSize())
+        uplink = self._uplink
+        stamped = Message()
+        stamped.CopyFrom(message)
+        if uplink.is_paced and (size_bytes := self._payload_bytes(message)):
+            await self._wait_for_turn(size_bytes)
+            stamped.wants_echo = self._window.record_frame(size_bytes, uplink.now(), uplink.controller.report_s)
         # An empty message with an echo would be taken for a report.
-        await self._send_stamped(message, timeout_s, has_echo=bool(message.ListFields()))
+        await self._send_stamped(stamped, timeout_s, has_echo=_has_content(message))
 
     async def receive(self, timeout_s: float) -> Message | None:
         """Return the next message that is more than a report.
@@ -131,7 +137,7 @@ class PacedStream:
         Raises:
             ProtocolError: If a timestamp is invalid.
         """
-        if self._frame_bytes >= self._echoed_bytes + REPORT_BYTES and not self._sending.locked():
+        if self._is_report_due and not self._sending.locked():
             with suppress(Unreachable):  # The partner's last messages may still be waiting.
                 await self._send_stamped(Message(), timeout_s, has_echo=True)
         end_s = self._uplink.now() + timeout_s
@@ -139,7 +145,7 @@ class PacedStream:
         while (message := await self._stream.receive(left_s)) is not None and message.HasField("sent_s"):
             has_echo = message.HasField("echo")
             self._take_timestamps(message)
-            if message.ListFields() or not has_echo:
+            if _has_content(message) or not has_echo:
                 break
             if (left_s := round(end_s - self._uplink.now(), 1)) <= 0:
                 raise Unreachable(f"the remote peer sent no data for {timeout_s:g} s")
@@ -149,19 +155,23 @@ class PacedStream:
         """Close the stream."""
         await self._stream.close()
 
-    def _is_frame(self, message: Message) -> bool:
-        """Return whether a message is part of a leg or of a block.
+    def _payload_bytes(self, message: Message) -> int:
+        """Return the size of the payload if a message is part of a leg or of a block, and otherwise 0.
 
         The fragments of a run's files are not. Their sender ends the stream, and a late report would then discard them.
         """
-        return message.HasField("frame") or (self._has_blocks and message.HasField("fragment"))
+        return len(message.fragment.payload if self._has_blocks else message.frame.payload)
 
     async def _send_stamped(self, message: Message, timeout_s: float, has_echo: bool) -> None:
         async with self._sending:
-            sent_s = self._uplink.now()
-            stamped = Message(sent_s=sent_s, echo=self._take_echo() if has_echo else None)
-            stamped.MergeFrom(message)
-            await self._stream.send(stamped, timeout_s)
+            message.sent_s = sent_s = self._uplink.now()
+            if has_echo and self._echo is not None:
+                message.echo.CopyFrom(self._echo)
+                message.echo.frame_bytes = self._frame_bytes
+                message.echo.lag_s = self._uplink.lag_s
+                self._echo = None
+                self._is_report_due = False
+            await self._stream.send(message, timeout_s)
             self._uplink.record_send(self._uplink.now() - sent_s)
 
     async def _wait_for_turn(self, size_bytes: int) -> None:
@@ -176,30 +186,25 @@ class PacedStream:
                 await asyncio.sleep(wait_s)
         finally:
             uplink.waiting_frames -= 1
-        self._window.record_frame(size_bytes)
-
-    def _take_echo(self) -> Echo | None:
-        echo, self._echo = self._echo, None
-        if echo is not None:
-            echo.frame_bytes = self._echoed_bytes = self._frame_bytes
-        return echo
 
     def _take_timestamps(self, message: Message) -> None:
         """Evaluate the timestamps of a message, and remove them."""
         now_s = self._uplink.now()
         echo = message.echo
-        if not all(0 <= each < 1e10 for each in (message.sent_s, echo.sent_s, echo.received_s, echo.lag_s)):
+        if not all(0 <= each < 1e10 for each in (message.sent_s, echo.sent_s, echo.received_s, echo.lag_s, echo.late_s)):
             raise ProtocolError("malformed", "received an invalid timestamp")
         if message.HasField("echo"):
             self._report_delay(echo, now_s - echo.sent_s - (message.sent_s - echo.received_s))
-        size_bytes = message.ByteSize()
-        if self._echo is None or now_s - message.sent_s <= self._echo.received_s - self._echo.sent_s:
-            self._echo = Echo(sent_s=message.sent_s, received_s=now_s, size_bytes=size_bytes, lag_s=self._uplink.lag_s)
+        self._has_blocks |= message.HasField("state_header")
+        self._frame_bytes += (payload_bytes := self._payload_bytes(message))
+        if self._echo is None or (late_s := now_s - message.sent_s - (self._echo.received_s - self._echo.sent_s)) <= 0:
+            self._echo = Echo(sent_s=message.sent_s, received_s=now_s, size_bytes=payload_bytes or message.ByteSize())
+        else:
+            self._echo.late_s = late_s
+        self._is_report_due |= message.wants_echo and payload_bytes > 0
         message.ClearField("sent_s")
         message.ClearField("echo")
-        self._has_blocks |= message.HasField("state_header")
-        if self._is_frame(message):
-            self._frame_bytes += message.ByteSize()
+        message.ClearField("wants_echo")
 
     def _report_delay(self, echo: Echo, rtt_s: float) -> None:
         uplink = self._uplink
@@ -212,4 +217,8 @@ class PacedStream:
         queue_s = max(0.0, delay_s - own_s)
         acked_bytes = self._window.acknowledge(echo.frame_bytes, queue_s, uplink.controller.target_s)
         self._acknowledged.notify()
-        uplink.controller.report(self.peer_id, acked_bytes, queue_s, self._route.rtt_s, now_s)
+        uplink.controller.report(self.peer_id, acked_bytes, queue_s, self._route.rtt_s, now_s, echo.late_s)
+
+
+def _has_content(message: Message) -> bool:
+    return message.HasField("body") or bool(message.ticket)

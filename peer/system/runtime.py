@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import selectors
 import threading
 import time as system_time
 from collections.abc import Callable, Iterator
@@ -147,12 +148,30 @@ def run_in_thread(name: str, work: Callable[[], T]) -> asyncio.Future[T]:
     return future
 
 
+class _BatchingSelector(selectors.DefaultSelector):
+    """A selector that polls the sockets only every `POLL_S` seconds while the event loop has callbacks to run.
+
+    asyncio polls between any two callbacks of a chain, which is several times for each message. Each poll releases the
+    global interpreter lock, and getting it back interrupts the training thread.
+    """
+
+    POLL_S = 0.002
+    _polled_s = 0.0
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        if timeout == 0 and system_time.monotonic() < self._polled_s + self.POLL_S:
+            return []
+        ready = super().select(timeout)
+        self._polled_s = system_time.monotonic()
+        return ready
+
+
 @contextmanager
 def _background_loop() -> Iterator[asyncio.AbstractEventLoop]:
     """Run an event loop in a thread. On exit, the loop's remaining tasks are cancelled and awaited."""
     import torch
 
-    loop = asyncio.new_event_loop()
+    loop = asyncio.SelectorEventLoop(_BatchingSelector())
     done = asyncio.Event()
     torch_threads = torch.get_num_threads()
 

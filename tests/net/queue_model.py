@@ -11,8 +11,7 @@ from itertools import count
 
 import numpy as np
 
-from peer.net.ledbat import MAX_FRAME_BYTES, RateController, Route, Window, max_wait_s
-from peer.net.uplink import REPORT_BYTES
+from peer.net.ledbat import RateController, Route, Window, max_wait_s
 
 POLL_S = 0.01
 
@@ -104,31 +103,33 @@ class Household:
         while True:
             left_bytes = leg_s * self.uplink.bits_per_s / 8
             window = Window()
-            sent_bytes = reported_bytes = 0
+            sent_bytes = 0
+            frames: list[tuple[float, int]] = []  # the delays and sizes since the last report
             while sent_bytes < left_bytes:
-                size_bytes = min(controller.frame_bytes(), window.frame_bytes, MAX_FRAME_BYTES)
+                size_bytes = min(controller.frame_bytes(), window.frame_bytes)
                 deadline_s = self.now_s + max_wait_s(size_bytes)
                 end_s = self.now_s + controller.max_window_wait_s(size_bytes, streams)
                 while window.is_full and self.now_s < end_s:
                     yield POLL_S
                 yield controller.schedule(size_bytes, self.now_s, deadline_s)
-                window.record_frame(size_bytes)
                 sent_bytes += size_bytes
                 self.sent_bytes[controller] += size_bytes
                 passed_s = partner.downlink.cross(size_bytes, self.uplink.cross(size_bytes, self.now_s))
                 delay_s = passed_s - self.now_s + partner.latency_s + partner.noise_s()
-                if sent_bytes >= reported_bytes + REPORT_BYTES:
-                    reported_bytes = sent_bytes
-                    report = self._report(controller, partner, window, sent_bytes, size_bytes, delay_s)
+                frames.append((delay_s, size_bytes))
+                if window.record_frame(size_bytes, self.now_s, controller.report_s) or sent_bytes >= left_bytes:
+                    report = self._report(controller, partner, window, sent_bytes, frames)
+                    frames = []
                     self._start(report, delay_s + partner.latency_s)
                 yield max(0.0, delay_s - BUFFER_S)
             yield self.random.uniform(0.0, 2 * leg_s)
 
     def _report(
-        self, controller: RateController, partner: Partner, window: Window, total: int, size_bytes: int, delay_s: float
+        self, controller: RateController, partner: Partner, window: Window, total: int, frames: list[tuple[float, int]]
     ) -> Process:
+        delay_s, size_bytes = min(frames)
         queue_s = partner.route.measure_queue(delay_s, delay_s + partner.latency_s, self.now_s)
         queue_s = partner.lie(max(0.0, queue_s - controller.transmission_s(size_bytes)))
         acked_bytes = window.acknowledge(total, queue_s, controller.target_s)
-        controller.report(partner.name, acked_bytes, queue_s, partner.route.rtt_s, self.now_s)
+        controller.report(partner.name, acked_bytes, queue_s, partner.route.rtt_s, self.now_s, frames[-1][0] - delay_s)
         yield from ()

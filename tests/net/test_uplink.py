@@ -82,6 +82,7 @@ async def test_the_fragments_of_a_block_are_reported_but_not_those_of_a_file(is_
     async with connected() as (stream, other):
         for message in (header, Message(fragment=Fragment(payload=bytes(10_000))), Message()):
             message.sent_s = 1.0
+            message.wants_echo = True
             await other.send(message, 1.0)
             await stream.receive(1.0)
         assert bool(stream.sent_bytes) == is_block
@@ -99,7 +100,7 @@ async def test_reports_do_not_extend_a_timeout() -> None:
 
 
 @pytest.mark.parametrize("value", [-1.0, math.nan, math.inf])
-@pytest.mark.parametrize("field", ["sent_s", "received_s", "lag_s"])
+@pytest.mark.parametrize("field", ["sent_s", "received_s", "lag_s", "late_s"])
 async def test_an_invalid_timestamp_is_refused(field: str, value: float) -> None:
     async with connected() as (stream, other):
         await other.send(Message(sent_s=1.0, echo=Echo(**{field: value})), 1.0)  # type: ignore[arg-type]

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Message(_message.Message):
-    __slots__ = ("offer", "answer", "frame", "ack", "commit", "done", "abort", "inquiry", "outcome", "state_request", "state_header", "block_request", "block_header", "fragment", "summary_request", "summary", "witness_request", "witness_response", "run_request", "amendment_request", "amendment_update", "ticket", "sent_s", "echo")
+    __slots__ = ("offer", "answer", "frame", "ack", "commit", "done", "abort", "inquiry", "outcome", "state_request", "state_header", "block_request", "block_header", "fragment", "summary_request", "summary", "witness_request", "witness_response", "run_request", "amendment_request", "amendment_update", "ticket", "sent_s", "echo", "wants_echo")
     OFFER_FIELD_NUMBER: _ClassVar[int]
     ANSWER_FIELD_NUMBER: _ClassVar[int]
     FRAME_FIELD_NUMBER: _ClassVar[int]
@@ -32,6 +32,7 @@ class Message(_message.Message):
     TICKET_FIELD_NUMBER: _ClassVar[int]
     SENT_S_FIELD_NUMBER: _ClassVar[int]
     ECHO_FIELD_NUMBER: _ClassVar[int]
+    WANTS_ECHO_FIELD_NUMBER: _ClassVar[int]
     offer: Offer
     answer: Answer
     frame: Frame
@@ -56,21 +57,24 @@ class Message(_message.Message):
     ticket: bytes
     sent_s: float
     echo: Echo
-    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., block_request: _Optional[_Union[BlockRequest, _Mapping]] = ..., block_header: _Optional[_Union[BlockHeader, _Mapping]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., witness_request: _Optional[_Union[WitnessRequest, _Mapping]] = ..., witness_response: _Optional[_Union[WitnessResponse, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ..., ticket: _Optional[bytes] = ..., sent_s: _Optional[float] = ..., echo: _Optional[_Union[Echo, _Mapping]] = ...) -> None: ...
+    wants_echo: bool
+    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., block_request: _Optional[_Union[BlockRequest, _Mapping]] = ..., block_header: _Optional[_Union[BlockHeader, _Mapping]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., witness_request: _Optional[_Union[WitnessRequest, _Mapping]] = ..., witness_response: _Optional[_Union[WitnessResponse, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ..., ticket: _Optional[bytes] = ..., sent_s: _Optional[float] = ..., echo: _Optional[_Union[Echo, _Mapping]] = ..., wants_echo: bool = ...) -> None: ...
 
 class Echo(_message.Message):
-    __slots__ = ("sent_s", "received_s", "size_bytes", "lag_s", "frame_bytes")
+    __slots__ = ("sent_s", "received_s", "size_bytes", "lag_s", "frame_bytes", "late_s")
     SENT_S_FIELD_NUMBER: _ClassVar[int]
     RECEIVED_S_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     LAG_S_FIELD_NUMBER: _ClassVar[int]
     FRAME_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LATE_S_FIELD_NUMBER: _ClassVar[int]
     sent_s: float
     received_s: float
     size_bytes: int
     lag_s: float
     frame_bytes: int
-    def __init__(self, sent_s: _Optional[float] = ..., received_s: _Optional[float] = ..., size_bytes: _Optional[int] = ..., lag_s: _Optional[float] = ..., frame_bytes: _Optional[int] = ...) -> None: ...
+    late_s: float
+    def __init__(self, sent_s: _Optional[float] = ..., received_s: _Optional[float] = ..., size_bytes: _Optional[int] = ..., lag_s: _Optional[float] = ..., frame_bytes: _Optional[int] = ..., late_s: _Optional[float] = ...) -> None: ...
 
 class Offer(_message.Message):
     __slots__ = ("protocol", "run_id", "exchange_id", "compute_ms", "slices", "max_slices", "allowance_bits_per_s", "summary", "one_bit", "lag_s", "accused")

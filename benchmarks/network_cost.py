@@ -1,0 +1,142 @@
+#!/usr/bin/env python3
+"""Measure how much of a fast connection two peers use, and what that costs their training loop.
+
+The model is sent uncompressed, so that the transport is measured and not the codec, which a GPU would run. Requires
+Linux and root. README.md in this folder says exactly what is measured.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from argparse import ArgumentParser, Namespace
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
+
+from benchmarks.harness import ROOT, BenchmarkError, Report, log, run_benchmark
+from benchmarks.upload import share_within
+from tests.wan import Line, Lines, Wan
+from tests.wan.programs import DRAIN, FLOOD
+
+RATES_MBIT = (20, 100, 1000)
+RTT_MS = 40
+
+MBIT_PER_LAYER, MIN_LAYERS, MAX_LAYERS = 8, 2, 48
+"""The model has layers of a million weights, and grows with the connection so that exchanges can fill it."""
+
+JUMBO_MBIT = 100
+"""Faster connections have packets of 9,000 bytes, because the emulator could not forward enough ordinary ones."""
+
+TCP_WARM_UP_S, TCP_S = 3.0, 4.0
+
+COLUMNS = {
+    "Mbit/s": ("mbit", ","),
+    "version": ("version", ""),
+    "one TCP connection, Mbit/s": ("tcp_mbit", ".0f"),
+    "exchanges, Mbit/s": ("exchange_mbit", ".0f"),
+    "relative to TCP": ("tcp_share", ".0%"),
+    "cores": ("cores", ".2f"),
+    "CPU ms per MB": ("cpu_ms_per_mb", ".1f"),
+    "relative to the baseline": ("cpu_ratio", ".2f"),
+    "time of tiny operations": ("slowdown", "+.0%"),
+    "failed": ("failed", ""),
+}
+
+
+def main() -> None:
+    """Run the benchmark."""
+    parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--mbit", type=int, action="append", help="only this bandwidth; repeatable")
+    parser.add_argument("--baseline", metavar="COMMIT", help="also measure this commit; 0.7.0 is be561214")
+    parser.add_argument("--seconds", type=float, default=15.0, help="duration of each of the two measurements")
+    run_benchmark(parser, measure)
+
+
+def measure(options: Namespace, folder: Path) -> Report:
+    """Return one row for each bandwidth and version."""
+    folder = folder.resolve()
+    trees = {options.baseline: check_out(options.baseline, folder / "baseline")} if options.baseline else {}
+    rows = []
+    for mbit in options.mbit or RATES_MBIT:
+        tcp_mbit = measure_tcp(mbit)
+        for version, tree in (trees | {"current": ROOT}).items():
+            row = measure_peers(mbit, tree, folder / f"{version}-{mbit}", options.seconds)
+            row |= {"mbit": mbit, "version": version, "tcp_mbit": tcp_mbit}
+            row["tcp_share"] = row["exchange_mbit"] / tcp_mbit
+            log(str(row))
+            rows.append(row)
+        if options.baseline:
+            rows[-1]["cpu_ratio"] = rows[-1]["cpu_ms_per_mb"] / rows[-2]["cpu_ms_per_mb"]
+    return Report(f"two peers without a codec, at a round-trip time of {RTT_MS} ms", COLUMNS, rows)
+
+
+def check_out(commit: str, folder: Path) -> Path:
+    """Copy the package as of a commit into a new folder, and return that folder."""
+    archive = subprocess.run(["git", "archive", commit, "peer"], cwd=ROOT, stdout=subprocess.PIPE)
+    if archive.returncode:
+        raise BenchmarkError(f"cannot check out {commit}; run this in a clone with the whole history")
+    folder.mkdir(parents=True)
+    subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
+    return folder
+
+
+def connect_hosts(mbit: int) -> Wan:
+    """Return a network of two hosts."""
+    line = Line(mbit, mbit, RTT_MS / 4)
+    return Wan(Lines((line, line), mtu=9000 if mbit > JUMBO_MBIT else 1500))
+
+
+def measure_tcp(mbit: int) -> float:
+    """Return the rate of one TCP connection in one direction, in Mbit/s including headers."""
+    with connect_hosts(mbit) as network:
+        read_line(network.popen(0, [sys.executable, "-c", DRAIN], stdout=subprocess.PIPE, text=True))
+        flood = [sys.executable, "-c", FLOOD, network.address(0), str(2 * (TCP_WARM_UP_S + TCP_S))]
+        network.popen(1, flood, stderr=subprocess.DEVNULL)
+        time.sleep(TCP_WARM_UP_S)
+        before_bytes = network.traffic(0).received_bytes
+        time.sleep(TCP_S)
+        return 8e-6 * (network.traffic(0).received_bytes - before_bytes) / TCP_S
+
+
+def measure_peers(mbit: int, tree: Path, folder: Path, seconds: float) -> dict[str, Any]:
+    """Run two peers with the package in the folder `tree`, and return what the second one has measured."""
+    layers = max(MIN_LAYERS, min(MAX_LAYERS, mbit // MBIT_PER_LAYER))
+    folder.mkdir(parents=True)
+    with connect_hosts(mbit) as network, (folder / "peers.log").open("w") as errors:
+
+        def run_peer(host: int, *link: str) -> str:
+            arguments = [ROOT / "tests/wan/metered_peer.py", folder / f"peer-{host}", layers, seconds, *link]
+            command = [sys.executable, *map(str, arguments)]
+            env = os.environ | {"PYTHONPATH": str(tree), "OMP_NUM_THREADS": "1"}
+            return read_line(network.popen(host, command, env=env, stdout=subprocess.PIPE, stderr=errors, text=True))
+
+        result = json.loads(run_peer(1, run_peer(0)))
+    begin_s, end_s = result["begin_s"], result["end_s"]
+    exchanges = [each for each in result["events"] if each["event"] == "exchange"]
+    sent_mb = sum(each["bytes_sent"] * share_within(each, begin_s, end_s) for each in exchanges) / 1e6
+    control_s, own_s = map(sum, zip(*result["pairs_s"], strict=True))
+    return {
+        "million_weights": layers,
+        "exchange_mbit": 8 * sent_mb / (end_s - begin_s),
+        "cores": result["cpu_s"] / (end_s - begin_s),
+        "cpu_ms_per_mb": 1000 * result["cpu_s"] / sent_mb,
+        "slowdown": own_s / control_s - 1,
+        "failed": sum(each.get("outcome") == "failed" for each in result["events"]),
+    }
+
+
+def read_line(process: subprocess.Popen[str]) -> str:
+    """Return the next line that a process prints."""
+    assert process.stdout is not None
+    if not (line := process.stdout.readline()):
+        raise BenchmarkError("a process has failed; run again with --keep FOLDER, and read peers.log there")
+    return str(line).strip()
+
+
+if __name__ == "__main__":
+    main()
