@@ -69,6 +69,9 @@ MIN_REPORT_BYTES = 4000
 
 START_WINDOW_BYTES, MIN_WINDOW_BYTES = 16 * 1024, 8 * 1024
 
+WINDOW_HALF_LIFE_S = 0.25
+"""A stream takes over its route's last window, which halves after each such idle time, like TCP's (RFC 2861)."""
+
 WINDOW_TARGETS = 3.0
 """Multiple of the target at which the window of a stream stays the same. The rate reacts to a shared queue first."""
 
@@ -143,7 +146,7 @@ class Bandwidth(NamedTuple):
 
 
 class Route:
-    """The base delay of one route to a partner.
+    """The base delay and the last window of one route to a partner.
 
     A one-way delay includes the offset between two clocks, which drifts, and jumps when a machine restarts or wakes up.
     But a queue in one direction cannot be longer than the rise of the round-trip time, which needs only one clock. Any
@@ -154,6 +157,18 @@ class Route:
         self._base_s = math.inf
         self._rtts_s: deque[float] = deque(maxlen=BASE_MINUTES)  # the lowest of each minute
         self._minute_end_s = -math.inf
+        self._window_bytes = 0.0
+        self._used_s = -math.inf
+
+    def open_window(self, now_s: float) -> Window:
+        """Return the window for a stream that begins to send frames. Starting small takes many messages."""
+        size_bytes = self._window_bytes * 0.5 ** ((now_s - self._used_s) / WINDOW_HALF_LIFE_S)
+        return Window(max(START_WINDOW_BYTES, size_bytes))
+
+    def record_window(self, window: Window, now_s: float) -> None:
+        """Record a window whose frames have just been acknowledged."""
+        self._window_bytes = window.size_bytes
+        self._used_s = now_s
 
     @property
     def rtt_s(self) -> float:
@@ -181,13 +196,12 @@ class Window:
         size_bytes: The limit.
     """
 
-    def __init__(self) -> None:
-        self.size_bytes = float(START_WINDOW_BYTES)
+    def __init__(self, size_bytes: float = START_WINDOW_BYTES) -> None:
+        self.size_bytes = size_bytes
         self._sent_bytes = 0
         self._acked_bytes = 0
         self._asked_bytes = 0
         self._asked_s = -math.inf
-        self._is_starting = True
 
     @property
     def is_full(self) -> bool:
@@ -196,11 +210,13 @@ class Window:
 
     @property
     def frame_bytes(self) -> int:
-        """The size of a frame. Once the window has met a queue, two fit into it, so that one is always in transit."""
-        return int(self.size_bytes if self._is_starting else self.size_bytes / 2)
+        """The size of a frame of which two fit into the window."""
+        return int(self.size_bytes / 2)
 
     def record_frame(self, size_bytes: int, now_s: float, report_s: float) -> bool:
         """Record that a frame is sent, and return whether it asks for a report, which is due every `report_s`."""
+        if not self._sent_bytes:
+            self._asked_s = now_s
         self._sent_bytes += size_bytes
         min_bytes = MIN_REPORT_BYTES if now_s >= self._asked_s + report_s else self.size_bytes // 2
         if self._sent_bytes - self._asked_bytes < min_bytes:
@@ -213,7 +229,6 @@ class Window:
         """Record how much the partner has received, and with which delay. Return the newly acknowledged bytes."""
         new_bytes = max(0, min(total_bytes, self._sent_bytes) - self._acked_bytes)
         off_target = max(-0.5, 1 - queue_s / (WINDOW_TARGETS * target_s))
-        self._is_starting &= off_target > 0.5
         if off_target < 0 or 2 * (self._sent_bytes - self._acked_bytes) >= self.size_bytes:
             self.size_bytes = max(MIN_WINDOW_BYTES, self.size_bytes + off_target * new_bytes)
         self._acked_bytes += new_bytes

@@ -86,7 +86,7 @@ class PacedStream:
         self._echo: Echo | None = None  # of the fastest message since the last echo
         self._frame_bytes = 0  # received so far
         self._is_report_due = False
-        self._window = Window()
+        self._used_window: Window | None = None
         self._acknowledged = Notifier()
         self._partner_lag_s = 0.0
         self._has_blocks = False
@@ -126,6 +126,7 @@ class PacedStream:
         stamped = Message()
         stamped.CopyFrom(message)
         if uplink.is_paced and (size_bytes := self._payload_bytes(message)):
+            self._used_window = self._window
             await self._wait_for_turn(size_bytes)
             stamped.wants_echo = self._window.record_frame(size_bytes, uplink.now(), uplink.controller.report_s)
         # An empty message with an echo would be taken for a report.
@@ -154,6 +155,11 @@ class PacedStream:
     async def close(self) -> None:
         """Close the stream."""
         await self._stream.close()
+
+    @property
+    def _window(self) -> Window:
+        """The stream's window, which follows that of the route until the first frame."""
+        return self._used_window or self._route.open_window(self._uplink.now())
 
     def _payload_bytes(self, message: Message) -> int:
         """Return the size of the payload if a message is part of a leg or of a block, and otherwise 0.
@@ -216,6 +222,8 @@ class PacedStream:
         own_s = uplink.controller.transmission_s(echo.size_bytes) + uplink.lag_s + self._partner_lag_s
         queue_s = max(0.0, delay_s - own_s)
         acked_bytes = self._window.acknowledge(echo.frame_bytes, queue_s, uplink.controller.target_s)
+        if acked_bytes:
+            self._route.record_window(self._window, now_s)
         self._acknowledged.notify()
         uplink.controller.report(self.peer_id, acked_bytes, queue_s, self._route.rtt_s, now_s, echo.late_s)
 
