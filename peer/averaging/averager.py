@@ -42,7 +42,7 @@ from peer.averaging.neighbors import DEGREE
 from peer.averaging.observer import OBSERVE_S, SwarmObserver
 from peer.averaging.open_exchanges import BUSY, OpenExchanges
 from peer.averaging.outcomes import ANSWER_S, PASSING, Counts, ExchangeStats, outcome_message, query_outcome
-from peer.averaging.pacing import BandwidthBudget, Pacer
+from peer.averaging.pacing import BandwidthBudget, Pacer, Pacers
 from peer.averaging.partners import PartnerTable
 from peer.averaging.protocol import ExchangeProtocol
 from peer.averaging.score import Effect
@@ -119,7 +119,6 @@ class Averager:
 
     Attributes:
         view: The weights that exchanges read.
-        pacer: The token bucket from which exchanges are paid.
         matchmaker: Chooses the partners.
         is_serving_state: Returns whether joiners are downloading from this peer. Exchanges then leave them half of the
             available bandwidth.
@@ -133,7 +132,7 @@ class Averager:
         self._replica = replica
         self._model = SlicedModel(shapes_of(replica.state.weights), replica.run.exchange.codec)
         self.view = WeightsView(replica.state, replica.lock)
-        self.pacer = Pacer(
+        self._pacers = Pacers(
             replace(budget, is_server=replica.is_auxiliary),
             self._model.slice_bytes,
             runtime.monotonic(),
@@ -152,7 +151,8 @@ class Averager:
         self.matchmaker = Matchmaker(members, replica, self._stats, self._open, self._random)
         admission = AuxiliaryAdmission if replica.is_auxiliary else Admission
         self._admission = admission(members, replica, self._stats, self._open, self.pacer)
-        self._observer = SwarmObserver(members, replica, self._stats, self.pacer, block_advice)
+        self._local_admission = Admission(members, replica, self._stats, self._open, self._pacers.local)
+        self._observer = SwarmObserver(members, replica, self._stats, self._pacers, block_advice)
         self._changed = Notifier()  # An exchange has ended, or its delta has been applied.
         self._leaving = False
         self._has_left = False
@@ -191,11 +191,14 @@ class Averager:
         self._advance()
         if self._leaving or not self._makes_offers:
             return None
-        if not self.pacer.slices_to_offer() or self._open.is_busy or not self._open.free_slices():
+        due = [each for each in self._pacers.active if each.slices_to_offer()]
+        if not due or self._open.is_busy or not self._open.free_slices():
             return None
-        partner = self.matchmaker.choose(self.pacer)
-        if isinstance(partner, Refusal) and not self._open:
-            self._stats.no_partner(partner)
+        for pacer in due:
+            if isinstance(partner := self.matchmaker.choose(pacer, pacer is self._pacers.local), Member):
+                break
+            if pacer is self.pacer and not self._open:
+                self._stats.no_partner(partner)
         return partner
 
     @property
@@ -206,7 +209,7 @@ class Averager:
     @property
     def _wait_s(self) -> float:
         """Time after which an offer may be possible, even if no exchange ends before."""
-        if (due_s := self.pacer.next_offer_in_s) > 0:
+        if (due_s := min(each.next_offer_in_s for each in self._pacers.active)) > 0:
             return min(max(due_s, MIN_WAIT_S), self.interval_s)
         return RETRY_S if self._members.live and not self._replica.status.is_final else OBSERVE_S
 
@@ -216,8 +219,10 @@ class Averager:
         self.table.advance(runtime.uptime())
         self._open.evict_stalled()
         available, capacity = self._members.network.bandwidth
-        self.pacer.bandwidth = Bandwidth(available / (2 if self.is_serving_state() else 1), capacity)
-        self.pacer.advance(runtime.monotonic(), self.interval_s)
+        self._pacers.uplink.bandwidth = Bandwidth(available / (2 if self.is_serving_state() else 1), capacity)
+        self._pacers.local.bandwidth = self._members.network.local_bandwidth
+        are_local = [self.table.get(each.peer_id).is_local for each in self._members.live]
+        self._pacers.advance(runtime.monotonic(), self.interval_s, are_local)
 
     def _find_suspects(self) -> Collection[str]:
         self._deltas.update_trust()
@@ -261,6 +266,7 @@ class Averager:
         stream: Stream | None = None
         try:
             stream = await self._members.dial(partner)
+            self._locate(exchange, stream.is_local)
             if (offer := self._make_offer(exchange, stream.is_relayed)) is None:
                 return
             sent_s = runtime.monotonic()
@@ -298,10 +304,18 @@ class Averager:
         exchange_id = runtime.rng().randbytes(EXCHANGE_ID_BYTES)
         is_auxiliary = self._members.is_auxiliary(partner.peer_id)
         exchange = Exchange("initiator", partner.peer_id, exchange_id, is_auxiliary, record_expires_s=partner.expires_s)
+        exchange.is_local = bool(self.table.get(partner.peer_id).is_local)
         self._reserve(exchange, self._model.slice_bytes)
-        self.pacer.record_offer()
+        self._pacers.select(exchange.is_local).record_offer()
         self._open.add(exchange)
         return exchange
+
+    def _locate(self, exchange: Exchange, is_local: bool) -> None:
+        """Move an offer to the other bucket if its partner has not been reached where it was expected."""
+        if is_local != exchange.is_local:
+            self._reserve(exchange, 0.0)
+            exchange.is_local = is_local
+            self._reserve(exchange, self._model.slice_bytes)
 
     def _make_offer(self, exchange: Exchange, is_relayed: bool = False) -> Offer | None:
         """Return the offer, or None if other exchanges have taken all slices while this peer was dialing.
@@ -309,10 +323,11 @@ class Averager:
         Slices are chosen only now, so that they are not blocked by a partner that is distant or unreachable.
         """
         exchange.is_relayed = is_relayed
+        pacer = self._pacers.select(exchange.is_local)
         exchange.revision = self._replica.status.revision
         free = self._open.slices_for(exchange.partner)
         quota = self._open.slice_quota(exchange.partner, [each for each in self._open if each is not exchange])
-        if not (count := min(1 + self.pacer.affordable_slices, self.pacer.max_offer(len(free), self._rtt_s), quota)):
+        if not (count := min(1 + pacer.affordable_slices, pacer.max_offer(len(free), self._rtt_s), quota)):
             exchange.declined = BUSY
             return None
         if self._replica.status.is_done:
@@ -327,11 +342,11 @@ class Averager:
             compute_ms=self._compute_ms(count),
             slices=free if len(self._members.live) > 1 else exchange.slices,
             max_slices=count,
-            allowance_bits_per_s=self.pacer.allowance,
+            allowance_bits_per_s=pacer.allowance,
             summary=replace(self._replica.summary, fingerprint=None).to_wire(),
         )
         if exchange.is_auxiliary:
-            offer.one_bit = self.pacer.download_allowance >= ONE_BIT_RATIO * self.pacer.allowance
+            offer.one_bit = pacer.download_allowance >= ONE_BIT_RATIO * pacer.allowance
             offer.lag_s = self._replica.outer.lag_steps * self._replica.status.step_s
             offer.accused.extend([each for each in self.trust.accused if not self._members.is_auxiliary(each)][:DEGREE])
         return offer
@@ -347,7 +362,7 @@ class Averager:
             is_free = set(answer.slices) <= set(self._open.free_slices(except_for=[exchange]))
             protocol = self._begin(exchange, answer, offer.summary.work_weight, answer.work_weight)
             protocol.partner_work = WorkCounter.from_wire(answer.counter)
-            self.pacer.record_offer(len(answer.slices))
+            self._pacers.select(exchange.is_local).record_offer(len(answer.slices))
             if not is_current:  # The partner has accepted a model that has been replaced or rolled back since.
                 exchange.abandon()
             elif not is_free:  # Another offer has taken the slices in the meantime.
@@ -357,7 +372,7 @@ class Averager:
 
     async def answer_offer(self, stream: IncomingStream, offer: Offer) -> None:
         """Answer an offer and, if the offer is accepted, run the exchange."""
-        answer, exchange = self._answer(stream.peer_id, offer)
+        answer, exchange = self._answer(stream.peer_id, offer, stream.is_local and not self._replica.is_auxiliary)
         if exchange is None:
             with suppress(Unreachable):
                 await stream.send(Message(answer=answer), ANSWER_S)
@@ -382,22 +397,23 @@ class Averager:
                 applied = exchange.applied
         await stream.send(outcome_message(applied), ANSWER_S)
 
-    def _answer(self, partner: str, offer: Offer) -> tuple[Answer, Exchange | None]:
+    def _answer(self, partner: str, offer: Offer, is_local: bool = False) -> tuple[Answer, Exchange | None]:
         """Return the answer to an offer, together with the new exchange if the offer is accepted."""
         self._advance()
-        self._admission.record_offer(partner, offer)
+        admission = self._local_admission if is_local else self._admission
+        admission.record_offer(partner, offer)
         own = self._replica.summary
-        slices = self._check(partner, offer, own) or self._admission.choose_slices(partner, offer)
+        slices = self._check(partner, offer, own) or admission.choose_slices(partner, offer)
         if isinstance(slices, Refusal):
             if slices is CROWDED:  # An auxiliary peer has to grow heavier with the demand in order to meet it.
                 self._observer.sweeps.record(min(offer.max_slices, len(offer.slices)), runtime.monotonic())
             # Transient refusals and bans are counted by the initiator.
             if slices.reason not in (*PASSING, "banned"):
                 self._stats.declined(partner, slices)
-            wait_ms = int(1000 * self._admission.retry_after_s(partner, offer, slices))
+            wait_ms = int(1000 * admission.retry_after_s(partner, offer, slices))
             return Answer(reason=slices.reason, detail=slices.detail, round=own.round, retry_after_ms=wait_ms), None
         other = StateSummary.from_wire(offer.summary)
-        exchange = Exchange("responder", partner, offer.exchange_id)
+        exchange = Exchange("responder", partner, offer.exchange_id, is_local=is_local)
         exchange.partner_round = other.round
         exchange.partner_compute_ms = offer.compute_ms
         answer = Answer(
@@ -405,13 +421,13 @@ class Averager:
             compute_ms=self._compute_ms(len(slices)),
             work_weight=own.work_weight,
             slices=slices,
-            swapped=should_swap(offer, self.pacer.allowance),
+            swapped=should_swap(offer, self._pacers.select(is_local).allowance),
         )
-        answer.one_bit = answer.swapped and self._admission.choose_one_bit(offer)
+        answer.one_bit = answer.swapped and admission.choose_one_bit(offer)
         protocol = self._begin(exchange, answer, own.work_weight, other.work_weight)
         answer.counter.CopyFrom(protocol.own_work.to_wire())
         self._open.add(exchange)
-        answer.retry_after_ms = int(1000 * self._admission.retry_after_s(partner, offer, None))
+        answer.retry_after_ms = int(1000 * admission.retry_after_s(partner, offer, None))
         return answer, exchange
 
     def _check(self, partner: str, offer: Offer, own: StateSummary) -> Refusal | None:
@@ -494,7 +510,7 @@ class Averager:
         self.matchmaker.record_traffic(exchange)
         self._reserve(exchange, exchange.bytes[0])
         if exchange.protocol is not None and exchange.is_auxiliary:  # Other partners pace their frames.
-            self.pacer.download.add(exchange.partner, *exchange.protocol.download)
+            self._pacers.select(exchange.is_local).download.add(exchange.partner, *exchange.protocol.download)
         if exchange.driver is not None:
             # A failed exchange also counts, since the partner may have timed out because this peer computes slowly.
             self._cpu_s = max(exchange.driver.cpu_s, 0.0 if exchange.applied else self._cpu_s)
@@ -523,6 +539,7 @@ class Averager:
         self._observer.sweeps.record(len(exchange.slices) if is_trusted else 0, runtime.monotonic())
         event = exchange.event(self._replica.status.round, self._capacity, self.pacer.allowance)
         self._stats.done(event)
+        self.table.touch(exchange.partner).is_local = exchange.is_local
         if exchange.role == "responder":
             self.matchmaker.neighbors.accept(exchange.partner)
         if exchange.retry_after_s:
@@ -539,6 +556,11 @@ class Averager:
             self.trust.record_effect(exchange.partner, wasted)
 
     # ------------------------------------------------------------------ time and bandwidth
+
+    @property
+    def pacer(self) -> Pacer:
+        """The token bucket that pays for the exchanges with most partners."""
+        return self._pacers.main
 
     @property
     def interval_s(self) -> float:
@@ -559,7 +581,9 @@ class Averager:
     @property
     def _capacity(self) -> float | None:
         """The upload bandwidth in bit/s, if it has been measured. No partner can measure that of a server."""
-        return None if self._replica.is_auxiliary else self._members.network.bandwidth.capacity
+        network = self._members.network
+        bandwidth = network.local_bandwidth if self.pacer is self._pacers.local else network.bandwidth
+        return None if self._replica.is_auxiliary else bandwidth.capacity
 
     def _compute_ms(self, slices: int) -> int:
         """Maximum time, in milliseconds, that this peer may spend computing without sending a message."""
@@ -567,7 +591,7 @@ class Averager:
 
     def _reserve(self, exchange: Exchange, size_bytes: float) -> None:
         """Change the number of tokens that an exchange has taken from the bucket."""
-        self.pacer.spend(size_bytes - exchange.reserved_bytes)
+        self._pacers.select(exchange.is_local).spend(size_bytes - exchange.reserved_bytes)
         exchange.reserved_bytes = size_bytes
 
     # ------------------------------------------------------------------ reports

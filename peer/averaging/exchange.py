@@ -25,6 +25,7 @@ class Exchange:
         role: "initiator" if this peer offered the exchange, otherwise "responder".
         is_auxiliary: Whether the partner is an auxiliary peer.
         is_relayed: Whether the stream passes through a relay, or None if this peer is the responder.
+        is_local: Whether the stream stays on the local network. Until it has been dialed, that is an expectation.
         slices: The slices that no other exchange may use: at first some of the offered ones, then the agreed ones.
         sweeps: Fraction of the model that the agreed slices contain.
         size: Number of weights that the agreed slices contain.
@@ -50,6 +51,7 @@ class Exchange:
     exchange_id: bytes
     is_auxiliary: bool = False
     is_relayed: bool | None = None
+    is_local: bool = False
     slices: Sequence[int] = ()
     sweeps: float = 0.0
     size: int = 0

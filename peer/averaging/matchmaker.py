@@ -61,16 +61,16 @@ class Matchmaker:
         self._uploads: deque[tuple[bool, float]] = deque(maxlen=RECENT_EXCHANGES)  # whether to an auxiliary peer; bytes
         self._share = AMPLE_SHARE
 
-    def choose(self, pacer: Pacer) -> Member | Refusal:
-        """Return the next partner, or the reason why there is none.
+    def choose(self, pacer: Pacer, is_local: bool = False) -> Member | Refusal:
+        """Return the next partner on the local network or outside of it, or the reason why there is none.
 
         A peer waits briefly for a busy auxiliary peer, because its tokens buy less from a neighbor.
         """
         own = self._replica.summary
         round_s = self._replica.status.round_s
         max_lag = self._replica.limits.max_lag + (int(self._members.record_age_s / round_s) if round_s else 0)
-        neighbors = self._select_neighbors(own, max_lag)
-        if not (auxiliaries := self._members.auxiliaries):
+        neighbors = self._keep_side(self._select_neighbors(own, max_lag), is_local)
+        if not (auxiliaries := self._keep_side(self._members.auxiliaries, is_local)):
             return self._choose_among(neighbors, own, max_lag)
         is_trusted = any(self._stats.trust.is_trusted(each.peer_id) for each in auxiliaries)
         share = LIMITED_SHARE if pacer.is_upload_limited and is_trusted else AMPLE_SHARE
@@ -90,7 +90,8 @@ class Matchmaker:
         """Record what an exchange has uploaded. An auxiliary peer that fails has had the turn that was meant for it."""
         if exchange.applied and exchange.is_relayed is not None:
             self._table.touch(exchange.partner).is_relayed = exchange.is_relayed
-        if exchange.applied or exchange.is_auxiliary:
+        shares_bandwidth = not exchange.is_local or self._keep_side(self._members.auxiliaries, True)
+        if (exchange.applied and shares_bandwidth) or exchange.is_auxiliary:
             size_bytes = exchange.bytes[0] if exchange.applied else exchange.reserved_bytes
             self._uploads.append((exchange.is_auxiliary, size_bytes))
 
@@ -100,6 +101,9 @@ class Matchmaker:
             backoff = self._table.backoff(member.peer_id)
             if backoff.failures and not backoff.offenses:
                 self._table.reset_failures(member.peer_id)
+
+    def _keep_side(self, members: Sequence[Member], is_local: bool) -> list[Member]:
+        return [each for each in members if bool(self._table.get(each.peer_id).is_local) == is_local]
 
     def _choose_among(self, members: Sequence[Member], own: StateSummary, max_lag: int) -> Member | Refusal:
         checked = [(each, check_partner(own, each.summary)) for each in members if self._can_offer_to(each)]

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from peer.averaging.outcomes import ExchangeStats
-from peer.averaging.pacing import Pacer, SweepTimer
+from peer.averaging.pacing import Pacers, SweepTimer
 from peer.membership.member_list import MemberList
 from peer.net.records.member import Claims
 from peer.net.records.summary import NON_IID_ADVICE
@@ -45,15 +45,15 @@ class SwarmObserver:
     """
 
     def __init__(
-        self, members: MemberList, replica: Replica, stats: ExchangeStats, pacer: Pacer, block_advice: str
+        self, members: MemberList, replica: Replica, stats: ExchangeStats, pacers: Pacers, block_advice: str
     ) -> None:
         self._members = members
         self._replica = replica
         self._run = replica.run
         self._stats = stats
-        self._pacer = pacer
+        self._pacers = pacers
         self._block_advice = block_advice
-        self.sweeps = SweepTimer(pacer.slices, runtime.monotonic())
+        self.sweeps = SweepTimer(pacers.main.slices, runtime.monotonic())
 
     async def run(self, find_suspects: Callable[[], Collection[str]]) -> None:
         """Observe the swarm until cancelled, and check for problems once per round.
@@ -62,7 +62,7 @@ class SwarmObserver:
             find_suspects: Function that brings the scores up to date, and returns the ids of the members that are
                 declined as harmful.
         """
-        self.sweeps = SweepTimer(self._pacer.slices, runtime.monotonic())
+        self.sweeps = SweepTimer(self._pacers.main.slices, runtime.monotonic())
         checked_round = self._replica.status.round
         while True:
             suspects = find_suspects()
@@ -81,9 +81,10 @@ class SwarmObserver:
         idle = {each.peer_id for each in live if not self._stats.trust.is_trusted(each.peer_id)} | {*suspects}
         status = replica.status
         # A household's upload lowers the allowance at once, but the measured duration only as far as it lasts.
-        min_idle_s = max(status.round_s, self._pacer.sweep_s)
-        sweep_s = self.sweeps.estimate(runtime.monotonic(), self._pacer.idle_sweep_s, min_idle_s)
-        self._pacer.useful_sweep_s = 0.0 if status.is_done else replica.useful_sweep_s
+        min_idle_s = max(status.round_s, self._pacers.main.sweep_s)
+        sweep_s = self.sweeps.estimate(runtime.monotonic(), self._pacers.main.idle_sweep_s, min_idle_s)
+        for pacer in self._pacers.active:
+            pacer.useful_sweep_s = 0.0 if status.is_done else replica.useful_sweep_s
         replica.queue.send("swarm", partial(replica.observe_swarm, live, members.count, idle))
         if self._run.exchange.per_round:
             replica.queue.send("mixing", partial(replica.observe_mixing, sweep_s, self._stats.divergence.median))
@@ -117,11 +118,12 @@ class SwarmObserver:
     def _check_upload(self) -> None:
         """Raise an alarm if this peer uploads too little for the model size."""
         round_s = self._run.round_seconds or self._replica.status.round_s
-        if self._members.live and self._pacer.is_allowance_known and round_s:
-            sweep_s = self._pacer.idle_sweep_s
+        pacer = self._pacers.main
+        if self._members.live and pacer.is_allowance_known and round_s:
+            sweep_s = pacer.idle_sweep_s
             detail = (
                 f"this peer needs {duration(sweep_s)} to exchange the model once, so most of its work is lost. Allow "
-                f"{rate(self._pacer.idle_allowance * sweep_s / round_s)} for exchanges (--max-upload, --share), or "
+                f"{rate(pacer.idle_allowance * sweep_s / round_s)} for exchanges (--max-upload, --share), or "
                 "choose a smaller model"
             )
             self._stats.check_minimum("slow-upload", round_s / sweep_s, 1 / MAX_SWEEP_ROUNDS, detail)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import median_high
 
@@ -86,10 +87,11 @@ class BandwidthBudget:
         if self.is_server:
             return min(self.max_upload or SERVER_BITS_PER_S, self.max_download or math.inf)
         upload = min(UPLOAD_SHARE * available, self.share * (capacity or available))
-        # The measurement ends at the limit, so it cannot show by how much the connection is faster.
-        if self.max_upload and available >= self.max_upload:
+        # The measurement ends at the limit, so it cannot show by how much the connection is faster. A share still
+        # applies to what has been measured, because the connection may be no faster at all.
+        if self.max_upload and available >= self.max_upload and self.share == 1:
             upload = self.max_upload
-        return min(upload, self.max_download or math.inf)
+        return min(upload, self.max_upload or math.inf, self.max_download or math.inf)
 
 
 class ArrivalTimer:
@@ -151,7 +153,7 @@ class BandwidthEstimator:
 
 
 class Pacer:
-    """The token bucket of one peer. Call `advance` before asking for a decision.
+    """A token bucket of one peer. Call `advance` before asking for a decision.
 
     Args:
         budget: The user's bandwidth limits.
@@ -298,6 +300,37 @@ class Pacer:
 
     def _slices(self, size_bytes: float) -> int:
         return max(0, math.floor(size_bytes / self._slice_bytes + 1e-9))
+
+
+class Pacers:
+    """The bucket for a peer's uplink, and one for its local network, to which the user's limits do not apply.
+
+    The arguments are those of `Pacer`.
+
+    Attributes:
+        main: The bucket that pays for most partners, and therefore tells how fast this peer mixes with the swarm.
+        active: The buckets that have partners.
+    """
+
+    def __init__(self, budget: BandwidthBudget, slice_bytes: float, now_s: float, slices: int) -> None:
+        self.uplink = Pacer(budget, slice_bytes, now_s, slices)
+        self.local = Pacer(BandwidthBudget(), slice_bytes, now_s, slices)
+        self.main = self.uplink
+        self.active = [self.uplink]
+
+    def select(self, is_local: bool) -> Pacer:
+        """Return the bucket that pays for an exchange."""
+        return self.local if is_local else self.uplink
+
+    def advance(self, now_s: float, interval_s: float, are_local: Sequence[bool | None]) -> None:
+        """Advance both buckets, which together make at most one offer per interval.
+
+        `are_local` has an entry for each live peer, which is None if that peer has not been a partner yet.
+        """
+        self.main = self.select(are_local.count(True) > are_local.count(False))
+        self.active = [self.select(each) for each in sorted(set(map(bool, are_local)))] or [self.uplink]
+        for pacer in (self.uplink, self.local):
+            pacer.advance(now_s, len(self.active) * interval_s)
 
 
 class SweepTimer:

@@ -78,6 +78,7 @@ class Partner:
         chosen_record: Its latest record, while it is a neighbor that this peer has chosen.
         accepted_at: Number of exchanges at its latest offer, while it is a neighbor that has chosen this peer.
         is_relayed: Whether the last stream that this peer has opened to it went through a relay.
+        is_local: Whether the last exchange with it stayed on the local network, or None if there was none.
         served_slices: Number of slices that this peer, as an auxiliary peer, has granted it in the current period.
     """
 
@@ -89,6 +90,7 @@ class Partner:
     chosen_record: Member | None = None
     accepted_at: int | None = None
     is_relayed: bool = False
+    is_local: bool | None = None
     served_slices: int = 0
 
     @property

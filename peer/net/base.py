@@ -225,6 +225,10 @@ class Stream(Protocol):
         """Whether the stream's traffic passes through a relay. Relays have limited bandwidth."""
 
     @property
+    def is_local(self) -> bool:
+        """Whether the traffic stays on the local network, where the user's limits and quota do not apply."""
+
+    @property
     def is_paced(self) -> bool:
         """Whether frames leave at a rate that this peer chooses, rather than as fast as the connection allows."""
 
@@ -300,6 +304,10 @@ class Network(Protocol):
     @property
     def bandwidth(self) -> Bandwidth:
         """The upload bandwidth of this peer's connection."""
+
+    @property
+    def local_bandwidth(self) -> Bandwidth:
+        """The upload bandwidth to partners on the local network."""
 
     def disable_pacing(self) -> None:
         """Send frames as fast as TCP allows, because this peer is a server."""

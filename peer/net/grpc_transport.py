@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import resource
 import time
 from collections.abc import Awaitable, Callable
@@ -45,6 +46,9 @@ from peer.net.wire.peer_pb2_grpc import add_RelayServicer_to_server
 
 SERVICE: str = DESCRIPTOR.services_by_name["Peer"].full_name
 METHOD = "Talk"
+
+LOCAL_CALL = ("peerloom-local", "1")
+"""The gRPC metadata of a caller that has dialed an address on its local network."""
 
 MAX_STREAMS = 1024
 """Maximum number of concurrent calls on the server.
@@ -117,11 +121,12 @@ class _GrpcStream:
     is_paced = False
     frame_bytes = UNPACED_FRAME_BYTES
 
-    def __init__(self, call: Any, limits: RateLimits) -> None:
+    def __init__(self, call: Any, limits: RateLimits, is_local: bool) -> None:
+        self.is_local = is_local
         self.sent_bytes = 0
         self.received_bytes = 0
         self._call = call
-        self._limits = limits
+        self._limits = RateLimits() if is_local else limits
         self._closed = False
         self._reading: asyncio.Task[Any] | None = None
         self._writing: asyncio.Task[Any] | None = None
@@ -216,8 +221,10 @@ class OutboundStream(_GrpcStream):
         siblings: set[OutboundStream],
         limits: RateLimits,
         keep: Callable[[Any], Awaitable[None]],
+        is_local: bool,
     ) -> None:
-        super().__init__(channel.stream_stream(f"/{SERVICE}/{METHOD}")(), limits)
+        call = channel.stream_stream(f"/{SERVICE}/{METHOD}")(metadata=(LOCAL_CALL,) if is_local else None)
+        super().__init__(call, limits, is_local)
         self._channel = channel
         self._siblings = siblings
         self._keep = keep
@@ -269,8 +276,8 @@ class OutboundStream(_GrpcStream):
 class InboundStream(_GrpcStream):
     """The server end of a stream that was opened by the authenticated peer `peer_id`."""
 
-    def __init__(self, call: Any, limits: RateLimits, peer_id: str) -> None:
-        super().__init__(call, limits)
+    def __init__(self, call: Any, limits: RateLimits, peer_id: str, is_local: bool) -> None:
+        super().__init__(call, limits, is_local)
         self.peer_id = peer_id
 
     async def close(self) -> None:
@@ -346,9 +353,14 @@ class _ConnectionPool:
 
 
 class GrpcTransport:
-    """A gRPC server for incoming streams and a client for outgoing streams, both subject to the same rate limits."""
+    """A gRPC server for incoming streams and a client for outgoing streams, both subject to the same rate limits.
+
+    Attributes:
+        is_on_lan: Returns whether a host is on the local network. Direct streams to it are neither limited nor counted.
+    """
 
     def __init__(self, identity: Identity, limits: RateLimits | None = None) -> None:
+        self.is_on_lan: Callable[[str], bool] = lambda host: False
         self.host = LOOPBACK
         self.port = 0
         self._public_key = identity.public_key
@@ -420,7 +432,7 @@ class GrpcTransport:
         return None if channel is None else self._stream(channel, name)
 
     def _stream(self, channel: Any, name: str) -> OutboundStream:
-        return OutboundStream(channel, self._outbound, self._limits, partial(self.keep, name))
+        return OutboundStream(channel, self._outbound, self._limits, partial(self.keep, name), self._is_local(name))
 
     async def connect(self, address: str, timeout_s: float) -> Any:
         """Return a gRPC channel to "KEY@host:port" on a dedicated connection.
@@ -459,7 +471,7 @@ class GrpcTransport:
 
     async def _handle(self, serve: Serve, context: Any) -> None:
         """Run the handler in a separate task, because gRPC cancels the current task when the client disconnects."""
-        stream = InboundStream(context, self._limits, peer_id_of(await caller_key(context)))
+        stream = InboundStream(context, self._limits, peer_id_of(await caller_key(context)), self._is_from_lan(context))
         task = asyncio.ensure_future(serve(stream))
         self._serving.add(task)
         task.add_done_callback(self._on_served)
@@ -471,6 +483,20 @@ class GrpcTransport:
         finally:
             stream.fail("the remote peer disconnected")
             await stream.cancel_pending()
+
+    def _is_local(self, name: str) -> bool:
+        """Return whether a connection stays on the local network. Only a direct one is named by its address."""
+        found = re.fullmatch(r"\w+@([\d.]+):\d+", name)
+        return found is not None and self.is_on_lan(found[1])
+
+    def _is_from_lan(self, context: Any) -> bool:
+        """Return whether a call comes from the local network, according to both the caller and its address.
+
+        The address alone may be that of a proxy. Connections that this peer forwards to itself come from `host`.
+        """
+        found = re.fullmatch(r"ipv4:([\d.]+):\d+", context.peer())
+        is_claimed = LOCAL_CALL in context.invocation_metadata()
+        return is_claimed and found is not None and found[1] != self.host and self.is_on_lan(found[1])
 
     def _on_served(self, task: asyncio.Task[None]) -> None:
         self._serving.discard(task)

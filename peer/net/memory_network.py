@@ -150,6 +150,11 @@ class MemoryNetwork:
         bits_per_s = min(self.connection.up_bits_per_s, MAX_BITS_PER_S)
         return Bandwidth(bits_per_s, bits_per_s)
 
+    @property
+    def local_bandwidth(self) -> Bandwidth:
+        """A bandwidth that is never measured, because no stream of this network is local."""
+        return Bandwidth()
+
     def disable_pacing(self) -> None:
         """Do nothing, because this network does not pace frames."""
 
@@ -357,6 +362,7 @@ class _End:
         self._remote = remote
         self.peer_id = remote.peer_id
         self.is_relayed = False
+        self.is_local = False
         self.is_paced = False
         self.sent_bytes = 0
         self.received_bytes = 0

@@ -50,6 +50,7 @@ from peer.net.lan_discovery import Announcement, LanDiscovery, is_own_address, o
 from peer.net.ledbat import Bandwidth
 from peer.net.limits import LoadMonitor, RateLimits
 from peer.net.link_monitor import CHECK_S, LinkMonitor
+from peer.net.local_network import is_on_lan
 from peer.net.nat_traversal import NatTraversal
 from peer.net.reachability import ReachabilityMonitor
 from peer.net.relay import RelayServer
@@ -147,7 +148,10 @@ class InternetNetwork:
         self._announce = (host, outside or None) if announce else None
         self._limits = limits or RateLimits()
         self._transport = GrpcTransport(identity, limits=self._limits)
+        if endpoint.lan:
+            self._transport.is_on_lan = is_on_lan
         self._uplink = Uplink(self._limits.max_upload)
+        self._local_uplink = Uplink()
         self._secret = endpoint.secret
         self._ticket = make_ticket(self._secret, self.peer_id)
         self._is_public = endpoint.dht_first
@@ -244,9 +248,14 @@ class InternetNetwork:
         """The upload bandwidth that the streams have found."""
         return self._uplink.controller.bandwidth
 
+    @property
+    def local_bandwidth(self) -> Bandwidth:
+        """The upload bandwidth that the streams on the local network have found."""
+        return self._local_uplink.controller.bandwidth
+
     def disable_pacing(self) -> None:
         """Send frames as fast as TCP allows."""
-        self._uplink.is_paced = False
+        self._uplink.is_paced = self._local_uplink.is_paced = False
 
     @property
     def transferred_bytes(self) -> int:
@@ -387,10 +396,13 @@ class InternetNetwork:
         """Open a stream to a peer, preferring its address on the local network."""
         stream = await self._open_stream(address, timeout_s)
         public_key, *_ = parse_peer(split_relay(address)[0])
-        return self._uplink.pace(stream, peer_id_of(public_key), is_dialed=True)
+        return self._uplink_of(stream).pace(stream, peer_id_of(public_key), is_dialed=True)
+
+    def _uplink_of(self, stream: Stream) -> Uplink:
+        return self._local_uplink if stream.is_local else self._uplink
 
     async def _accept(self, stream: IncomingStream) -> None:
-        await self._serve(self._uplink.pace(stream, stream.peer_id, is_dialed=False))
+        await self._serve(self._uplink_of(stream).pace(stream, stream.peer_id, is_dialed=False))
 
     async def _open_stream(self, address: str, timeout_s: float) -> Stream:
         local = self._lan.local_address(address) if self._lan is not None else None

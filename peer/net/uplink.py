@@ -32,7 +32,7 @@ MAX_ROUTES = 256
 
 
 class Uplink:
-    """What the streams of one peer share.
+    """What the streams of one peer share: either those to the internet, or those on the local network.
 
     Args:
         max_bits_per_s: The user's upload limit.
@@ -105,6 +105,11 @@ class PacedStream:
     def is_relayed(self) -> bool:
         """Whether the traffic passes through a relay."""
         return self._stream.is_relayed
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the traffic stays on the local network."""
+        return self._stream.is_local
 
     @property
     def is_paced(self) -> bool:

@@ -11,6 +11,7 @@ class ForwardingStream:
     """One side of a stream."""
 
     is_relayed = False
+    is_local = False
     is_paced = False
     max_frame_bytes = MAX_FRAME_BYTES
 
