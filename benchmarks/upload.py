@@ -41,7 +41,7 @@ from peer.events import EventRecord
 from peer.lm.manifest import Manifest
 from peer.lm.training.trainer import Trainer
 from peer.system.home import Home
-from tests.wan import Line
+from tests.wan import Line, Wan
 from tests.wan.programs import DRAIN, FLOOD
 
 
@@ -53,6 +53,7 @@ class Scenario:
         layers: Depth of the model. Exchanges that are only a few round trips long cannot fill an uplink.
         latency_ms: One-way latency of each host's connection. A round trip takes four times as long.
         housemates: Number of peers behind the first router. Two more peers have routers of their own.
+        has_lan: Whether two housemates reach each other over a cable, instead of through their uplink.
         is_busy: Whether the first peer's steps hold Python's global interpreter lock instead of sleeping.
         upload_s: Duration of the household's upload. A peer that does not make way sends in bursts of many seconds.
     """
@@ -63,6 +64,7 @@ class Scenario:
     latency_ms: float = 10.0
     jitter_ms: float = 0.0
     housemates: int = 1
+    has_lan: bool = False
     is_busy: bool = False
     upload_s: float = 15.0
 
@@ -87,6 +89,7 @@ SCENARIOS = {
     "5 Mbit/s": Scenario(5),
     "20 Mbit/s": Scenario(20, layers=6),
     "one router": Scenario(5, housemates=2),
+    "LAN partner": Scenario(5, housemates=2, has_lan=True),
     "jitter": Scenario(5, jitter_ms=10),
     "busy CPU": Scenario(5, is_busy=True),
     "short queue": Scenario(5, queue_ms=15, upload_s=60),
@@ -125,6 +128,7 @@ COLUMNS = {
     "recovery, s": ("recovery_s", ".0f"),
     "failed": ("failed", ""),
     "estimated Mbit/s": ("estimated_mbit", ".1f"),
+    "Mbit/s on the LAN": ("lan_mbit", ".0f"),
 }
 
 
@@ -164,6 +168,8 @@ def measure_scenario(scenario: Scenario, folder: Path) -> dict[str, Any]:
             sent_bytes = sum(network.traffic(1 + each).sent_bytes for each in range(scenario.housemates))
             return Sample(time.time(), sent_bytes, network.traffic(server).received_bytes)
 
+        if scenario.has_lan:
+            connect_housemates(network)
         quiet_ms = measure_ping(swarm, BASELINE_PINGS)
         network.popen(server, [sys.executable, "-c", DRAIN], stdout=subprocess.DEVNULL)
         start_peers(swarm, scenario)
@@ -188,6 +194,7 @@ def measure_scenario(scenario: Scenario, folder: Path) -> dict[str, Any]:
         "mbit": scenario.mbit,
         "used_share": sum(shares),
         "shares": shares,
+        "lan_mbit": 8e-6 * exchange_bytes_per_s(housemates[0], first.time_s, last.time_s, is_local=True) or None,
         "wire_share": idle_bytes_per_s / bytes_per_s,
         "quiet_ping_ms": quiet_ms,
         "ping_rise_ms": loaded_ms - quiet_ms,
@@ -199,6 +206,14 @@ def measure_scenario(scenario: Scenario, folder: Path) -> dict[str, Any]:
     }
 
 
+def connect_housemates(network: Wan) -> None:
+    """Connect the first two peers with a cable, in a subnet that consists of their two addresses."""
+    network.popen(1, f"ip link add lan0 type veth peer name lan0 netns {network.namespace(2)}".split()).wait()
+    for host in (1, 2):
+        for command in (f"ip addr add {network.address(host)}/31 dev lan0", "ip link set lan0 up"):
+            network.popen(host, command.split()).wait()
+
+
 def start_peers(swarm: EmulatedSwarm, scenario: Scenario) -> None:
     """Start the daemons, and let them take steps once all of them are up."""
     ready = swarm.folder / "ready"
@@ -206,7 +221,8 @@ def start_peers(swarm: EmulatedSwarm, scenario: Scenario) -> None:
     for host in range(1, len(scenario.lines)):
         arguments = f"{str(ready)!r}, {scenario.is_busy and host == 1}"
         program = (sys.executable, "-c", f"from benchmarks.upload import run_daemon; run_daemon({arguments})")
-        swarm.start_peer(host, swarm.join_command(host, Home(swarm.folder / f"peer-{host}"), program))
+        options = ["--lan"] if scenario.has_lan else []
+        swarm.start_peer(host, [*swarm.join_command(host, Home(swarm.folder / f"peer-{host}"), program), *options])
     swarm.wait(lambda: all(peer.events_of("start") for peer in swarm.peers), STARTUP_TIMEOUT_S)
     ready.touch()
     swarm.wait(lambda: all(peer.events_of("exchange") for peer in swarm.peers), STARTUP_TIMEOUT_S)
@@ -234,9 +250,9 @@ def has_recovered(samples: list[Sample], idle_bytes_per_s: float) -> bool:
     return own_bytes >= RECOVERED * idle_bytes_per_s * (last.time_s - first.time_s)
 
 
-def exchange_bytes_per_s(peer: EmulatedPeer, begin_s: float, end_s: float) -> float:
-    """Return the rate at which a peer's successful exchanges have uploaded between two Unix times."""
-    exchanges = peer.events_of("exchange")
+def exchange_bytes_per_s(peer: EmulatedPeer, begin_s: float, end_s: float, is_local: bool = False) -> float:
+    """Return the rate at which a peer's successful remote or local exchanges have uploaded between two Unix times."""
+    exchanges = [each for each in peer.events_of("exchange") if each["is_local"] == is_local]
     return sum(int(each["bytes_sent"]) * share_within(each, begin_s, end_s) for each in exchanges) / (end_s - begin_s)
 
 

@@ -63,6 +63,7 @@ services:
       - "@/data/address"
       - --metrics=0.0.0.0:9464
       - --max-upload=1Mbit
+      - --no-lan  # The limit would not apply to the other containers, which are on its local network.
 
   prometheus:
     image: prom/prometheus:v3.5.0

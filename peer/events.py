@@ -251,6 +251,7 @@ class ExchangeDone(Event):
     exchange_id: identifier of the exchange (32 hexadecimal digits), shared by both peers
     allowance_bits_per_s: rate at which exchanges may upload, as in the `round` event
     is_relayed: whether the traffic passed through a relay, null for the responder
+    is_local: whether the traffic stayed on the local network
     """
 
     kind = "exchange"
@@ -270,6 +271,7 @@ class ExchangeDone(Event):
     exchange_id: str = ""
     allowance_bits_per_s: float | None = None
     is_relayed: bool | None = None
+    is_local: bool = False
 
 
 @dataclass(frozen=True)

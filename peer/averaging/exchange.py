@@ -168,4 +168,5 @@ class Exchange:
             exchange_id=self.exchange_id.hex(),
             allowance_bits_per_s=allowance_bits_per_s,
             is_relayed=self.is_relayed,
+            is_local=self.is_local,
         )

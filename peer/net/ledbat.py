@@ -337,7 +337,7 @@ class RateController:
     @property
     def frame_s(self) -> float:
         """The duration of a frame. A queue that overflows has no room for a long one."""
-        share = 0.0 if self._overflow_s else min(1.0, self.rate / LONG_FRAME_BITS_PER_S)
+        share = 0.0 if self._overflow_s > MIN_OVERFLOW_S else min(1.0, self.rate / LONG_FRAME_BITS_PER_S)
         return max(SHORT_FRAME_S, share * LONG_FRAME_S)
 
     @property

@@ -6,7 +6,6 @@ uplink. A host that is wrongly taken for remote only gets less bandwidth, so all
 
 from __future__ import annotations
 
-import socket
 import sys
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network
@@ -36,9 +35,9 @@ def is_on_lan(host: str) -> bool:
     with suppress(OSError):
         for name, addresses in psutil.net_if_addrs().items():
             for each in addresses:
-                if each.family == socket.AF_INET and each.address == own:
-                    is_tunnel = each.ptp or name.startswith((*VPN_DEVICES, "tap"))
-                    return not is_tunnel and IPv4Address(host) in IPv4Network(f"{own}/{each.netmask or 32}", False)
+                is_own = each.address == own and not each.ptp and not name.startswith((*VPN_DEVICES, "tap"))
+                if is_own and IPv4Address(host) in IPv4Network(f"{own}/{each.netmask or 32}", strict=False):
+                    return True
     return False
 
 

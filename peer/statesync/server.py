@@ -97,6 +97,7 @@ class StateServer:
 
     Attributes:
         readers: Peer ids of the current readers, with one entry per open stream.
+        remote_streams: Number of those streams that leave the local network.
         last_served_s: When each recent caller last asked for the summary or ended a download, in monotonic time.
         served_bytes: Total size of the blocks that were sent on streams that have ended.
         snapshot: The only snapshot, if there is one.
@@ -109,6 +110,7 @@ class StateServer:
         self._folder = folder
         self._view = WeightsView(replica.state, replica.lock)
         self.readers: list[str] = []
+        self.remote_streams = 0
         self.last_served_s = LRUCache[str, float](MAX_CALLERS)
         self.served_bytes = 0
         self.snapshot: Snapshot | None = None
@@ -130,6 +132,7 @@ class StateServer:
             await refuse(stream, refusal)
             return
         self.readers.append(stream.peer_id)
+        self.remote_streams += not stream.is_local
         snapshot = None
         sent_bytes = 0
         try:
@@ -143,6 +146,7 @@ class StateServer:
             await refuse(stream, Refusal(error.reason, error.detail))
         finally:
             self.readers.remove(stream.peer_id)
+            self.remote_streams -= not stream.is_local
             self.last_served_s[stream.peer_id] = runtime.monotonic()
             self.served_bytes += sent_bytes
             if snapshot is not None:

@@ -98,7 +98,8 @@ def test_a_light_partner_gets_only_spare_tokens() -> None:
         (BandwidthBudget(0.5), 20e6, 10e6),
         (BandwidthBudget(0.5, max_upload=100e6), 20e6, 10e6),
         (BandwidthBudget(0.5, max_upload=2e6), 20e6, 2e6),
-        (BandwidthBudget(0.5, max_upload=2e6), 2e6, 2e6),  # the limit determines the measurement
+        (BandwidthBudget(max_upload=2e6), 2e6, 2e6),  # the limit determines the measurement
+        (BandwidthBudget(0.3, max_upload=9e6), 10e6, 3e6),
         (BandwidthBudget(0.5, max_download=2e6), 20e6, 2e6),
         (BandwidthBudget(0.5, max_download=20e6), 20e6, 10e6),  # a download limit does not slow down uploads
     ],
@@ -135,6 +136,13 @@ def test_a_peer_offers_only_half_of_the_traffic_that_is_useful(
             slices += count
     assert slices * 20e6 / 1000 == pytest.approx(offered_bits_per_s, rel=0.05)
     assert allowance < 5e6 or pacer.slices_to_accept(is_early=True) >= 16  # Thin partners are still served.
+
+
+@given(st.floats(0.01, 0.99), rates, rates)
+def test_a_second_limit_never_raises_the_allowance(share: float, max_upload: float, bandwidth: float) -> None:
+    both = BandwidthBudget(share, max_upload).allowance(bandwidth)
+    assert both <= BandwidthBudget(share).allowance(bandwidth)
+    assert both <= BandwidthBudget(max_upload=max_upload).allowance(bandwidth)
 
 
 @given(rates, rates, rates, st.floats(1, 4))

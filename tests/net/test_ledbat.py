@@ -73,7 +73,7 @@ def test_a_partner_that_reports_alone_cannot_raise_the_rate_far() -> None:
         now_s = household.now_s + tick / 10
         for _ in range(2):
             controller.schedule(65536, now_s)
-        controller.report("on the local network", 131072, 0.0, 0.001, now_s)
+        controller.report("denies any queue", 131072, 0.0, 0.001, now_s)
     assert 5e6 < controller.rate < 2 * 5e6
 
 

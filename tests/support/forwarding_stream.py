@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from peer.net.base import Stream
-from peer.net.ledbat import MAX_FRAME_BYTES
+from peer.net.ledbat import UNPACED_FRAME_BYTES
 from peer.net.wire.peer_pb2 import Message
 
 
@@ -13,7 +13,7 @@ class ForwardingStream:
     is_relayed = False
     is_local = False
     is_paced = False
-    max_frame_bytes = MAX_FRAME_BYTES
+    max_frame_bytes = UNPACED_FRAME_BYTES
 
     def __init__(self, stream: Stream) -> None:
         self.peer_id: str = getattr(stream, "peer_id", "")
