@@ -141,7 +141,7 @@ SETTINGS = {
         "--announce HOST[:PORT]": "Public address of this machine, if it cannot be detected.",
         "--port-mapping/--no-port-mapping": "Ask the router to forward a port (UPnP) if necessary.  [default: on]",
         "--relay/--no-relay": "Relay traffic for peers behind NAT, using up to 25% of the upload limit.  [default: on]",
-        "--lan/--no-lan": "Discover peers on the local network (mDNS).  [default: on]",
+        "--lan/--no-lan": "Discover peers on the local network, and exempt them from limits.  [default: on]",
     },
     "Limits": {
         "--max-upload RATE": "Upload limit in bit/s, such as 20Mbit or 800kbit.  [default: none]",

@@ -87,7 +87,7 @@ NEAR_CAPACITY = 0.9
 DELIVERY_SAMPLES = 6
 """Number of response times over which the highest rate of delivery is kept, as in BBR."""
 
-MAX_LATE_SHARE, LATE_REPORTS = 0.2, 50
+MAX_LATE_SHARE, LATE_REPORTS = 0.2, 100
 """The router's queue *overflows* if this share of most partners' last reports is a round trip later than the rest.
 
 TCP needs that long to repair a loss. A busy CPU delays far fewer messages by as much.
@@ -108,8 +108,8 @@ OVERFLOW_SHARE = 0.6
 A queue that overflows without delay gives no warning of other traffic, so the peer leaves a fixed share for it.
 """
 
-FILTER_S, FILTER_REPORTS = 0.15, 3
-"""A partner's vote is the lowest delay within this time or in these last reports, because noise only adds delay."""
+FILTER_S, FILTER_FRAMES = 0.15, 2.5
+"""A partner's vote is the lowest delay within this time or of its last frames, because noise only adds delay."""
 
 VOTERS = 3
 """Number of partners that vote. They are those that have reported last, within a response time."""
@@ -240,12 +240,14 @@ class _Voter:
     """What a partner has reported.
 
     Attributes:
-        reports: The times and queueing delays of its recent reports.
+        reports: The times, queueing delays and acknowledged bytes of its recent reports.
+        queue_s: Its vote.
         confirmed: The rate that its last report has supported.
         late_share: The share of its recent reports that were a round trip later than its vote.
     """
 
-    reports: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=16))
+    reports: deque[tuple[float, float, int]] = field(default_factory=lambda: deque(maxlen=16))
+    queue_s: float = 0.0
     confirmed: float = 0.0
     late_share: float = 0.0
 
@@ -253,12 +255,14 @@ class _Voter:
     def heard_s(self) -> float:
         return self.reports[-1][0]
 
-    @property
-    def queue_s(self) -> float:
-        """The partner's vote."""
-        since_s = min(self.heard_s - FILTER_S, self.reports[max(0, len(self.reports) - FILTER_REPORTS)][0])
-        since_s = max(since_s, self.heard_s - RESPONSE_S)
-        return min(queue_s for time_s, queue_s in self.reports if time_s >= since_s)
+    def vote(self, min_s: float, min_bytes: float) -> None:
+        """Set `queue_s` from as many of the last reports as cover the given time and payload."""
+        self.queue_s = math.inf
+        for time_s, queue_s, size_bytes in reversed(self.reports):
+            if self.heard_s - time_s > (RESPONSE_S if min_bytes > 0 else min_s):
+                break
+            self.queue_s = min(self.queue_s, queue_s)
+            min_bytes -= size_bytes
 
 
 class _DeliveryRate:
@@ -390,7 +394,8 @@ class RateController:
         self._delivery.add(acked_bytes, now_s, response_s)
 
         voter = self._voters.setdefault(partner, _Voter())
-        voter.reports.append((now_s, queue_s))
+        voter.reports.append((now_s, queue_s, acked_bytes))
+        voter.vote(FILTER_S - self.report_s, FILTER_FRAMES * self.frame_bytes())  # Each report is a minimum already.
         voter.confirmed = self._estimate * target_s / max(target_s, voter.queue_s)
         # Near the user's limit, messages are delayed by this peer's own token bucket.
         is_below_limit = self._delivery.bits_per_s < NEAR_CAPACITY * self._max_bits_per_s

@@ -202,7 +202,9 @@ class PacedStream:
         """Evaluate the timestamps of a message, and remove them."""
         now_s = self._uplink.now()
         echo = message.echo
-        if not all(0 <= each < 1e10 for each in (message.sent_s, echo.sent_s, echo.received_s, echo.lag_s, echo.late_s)):
+        if not all(
+            0 <= each < 1e10 for each in (message.sent_s, echo.sent_s, echo.received_s, echo.lag_s, echo.late_s)
+        ):
             raise ProtocolError("malformed", "received an invalid timestamp")
         if message.HasField("echo"):
             self._report_delay(echo, now_s - echo.sent_s - (message.sent_s - echo.received_s))

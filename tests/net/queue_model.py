@@ -55,6 +55,7 @@ class Household:
         self.now_s = 0.0
         self.random = random.Random(0)
         self.sent_bytes: dict[RateController, float] = {}
+        self.messages = 0
         self.is_uploading = False
         self._events: list[tuple[float, int, Process]] = []
         self._numbers = count()
@@ -116,6 +117,7 @@ class Household:
                 self.sent_bytes[controller] += size_bytes
                 passed_s = partner.downlink.cross(size_bytes, self.uplink.cross(size_bytes, self.now_s))
                 delay_s = passed_s - self.now_s + partner.latency_s + partner.noise_s()
+                self.messages += 1
                 frames.append((delay_s, size_bytes))
                 if window.record_frame(size_bytes, self.now_s, controller.report_s) or sent_bytes >= left_bytes:
                     report = self._report(controller, partner, window, sent_bytes, frames)
@@ -127,6 +129,7 @@ class Household:
     def _report(
         self, controller: RateController, partner: Partner, window: Window, total: int, frames: list[tuple[float, int]]
     ) -> Process:
+        self.messages += 1
         delay_s, size_bytes = min(frames)
         queue_s = partner.route.measure_queue(delay_s, delay_s + partner.latency_s, self.now_s)
         queue_s = partner.lie(max(0.0, queue_s - controller.transmission_s(size_bytes)))

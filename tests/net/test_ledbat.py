@@ -65,6 +65,17 @@ def test_one_partner_neither_throttles_a_peer_nor_speeds_it_up(odd: Partner) -> 
     assert household.run(3)[0][0] < 0.15
 
 
+@pytest.mark.parametrize("bits_per_s", [20e6, 100e6])
+def test_the_number_of_messages_does_not_grow_with_the_bandwidth(bits_per_s: float) -> None:
+    """Frames of 12 ms or 64 KiB that are reported one by one would be 170 or 380 messages per second."""
+    household = Household(bits_per_s)
+    household.add_peer(*partners(), leg_s=4.0)
+    household.run(20)
+    household.messages = 0
+    assert household.run(20)[0][0] > 0.9
+    assert household.messages < 80 * 20
+
+
 def test_a_partner_that_reports_alone_cannot_raise_the_rate_far() -> None:
     household = Household(5e6)
     controller = household.add_peer(*partners(2))

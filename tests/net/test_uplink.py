@@ -24,10 +24,10 @@ BITS_PER_S = 2e6
 
 
 @asynccontextmanager
-async def connected(bits_per_s: float = BITS_PER_S) -> AsyncIterator[tuple[Stream, Stream]]:
+async def connected() -> AsyncIterator[tuple[Stream, Stream]]:
     """A paced stream, and its other end without pacing."""
     hub = MemoryHub()
-    ann, ben = (MemoryNetwork(hub, name, Connection(bits_per_s, latency_s=0.01)) for name in ("ann", "ben"))
+    ann, ben = (MemoryNetwork(hub, name, Connection(BITS_PER_S, latency_s=0.01)) for name in ("ann", "ben"))
     accepted = asyncio.Future[Stream]()
 
     async def serve(stream: Stream) -> None:
@@ -69,24 +69,6 @@ async def test_frames_fill_the_connection_and_nobody_sees_timestamps_or_reports(
             assert await send_for(sender, 3.0) > 0.9 * BITS_PER_S
     assert sender not in received
     assert all(each == Message(frame=each.frame) for each in received[receiver])
-
-
-async def test_a_fast_connection_needs_few_messages() -> None:
-    frames = []
-
-    async def receive(stream: Stream) -> None:
-        while (message := await stream.receive(100.0)) is not None:
-            frames.append(message.ByteSize())
-
-    async with connected(20e6) as (sender, other):
-        receiver = Uplink().pace(other, "ann", is_dialed=False)
-        async with background(receive(sender), receive(receiver)):
-            await send_for(sender, 8.0)
-            frames.clear()
-            before_bytes = receiver.sent_bytes
-            assert await send_for(sender, 2.0) > 0.9 * 20e6
-    report_bytes = Message(sent_s=1.0, echo=Echo(sent_s=1.0, received_s=1.0)).ByteSize()
-    assert len(frames) < 80 and (receiver.sent_bytes - before_bytes) / report_bytes < len(frames) / 2
 
 
 async def test_a_stream_whose_partner_reports_nothing_keeps_the_lowest_rate() -> None:
