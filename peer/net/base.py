@@ -8,7 +8,7 @@ implementations pass the same contract tests.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol, TypeVar
@@ -223,6 +223,10 @@ class Stream(Protocol):
     @property
     def is_relayed(self) -> bool:
         """Whether the stream's traffic passes through a relay. Relays have limited bandwidth."""
+
+    @property
+    def connection_id(self) -> Hashable:
+        """A value that is equal for streams that use the same connection one after the other."""
 
     @property
     def is_local(self) -> bool:

@@ -225,6 +225,7 @@ class OutboundStream(_GrpcStream):
     ) -> None:
         call = channel.stream_stream(f"/{SERVICE}/{METHOD}")(metadata=(LOCAL_CALL,) if is_local else None)
         super().__init__(call, limits, is_local)
+        self.connection_id = id(channel)
         self._channel = channel
         self._siblings = siblings
         self._keep = keep
@@ -279,6 +280,7 @@ class InboundStream(_GrpcStream):
     def __init__(self, call: Any, limits: RateLimits, peer_id: str, is_local: bool) -> None:
         super().__init__(call, limits, is_local)
         self.peer_id = peer_id
+        self.connection_id: str = call.peer()
 
     async def close(self) -> None:
         """Mark the stream as closed. The gRPC call ends when its handler returns."""

@@ -70,7 +70,7 @@ MIN_REPORT_BYTES = 4000
 START_WINDOW_BYTES, MIN_WINDOW_BYTES = 16 * 1024, 8 * 1024
 
 WINDOW_HALF_LIFE_S = 0.25
-"""A stream takes over its route's last window, which halves after each such idle time, like TCP's (RFC 2861)."""
+"""A stream takes over its connection's last window, which halves after each such idle time, like TCP's (RFC 2861)."""
 
 WINDOW_TARGETS = 3.0
 """Multiple of the target at which the window of a stream stays the same. The rate reacts to a shared queue first."""
@@ -108,8 +108,8 @@ OVERFLOW_SHARE = 0.6
 A queue that overflows without delay gives no warning of other traffic, so the peer leaves a fixed share for it.
 """
 
-FILTER_S, FILTER_FRAMES = 0.15, 2.5
-"""A partner's vote is the lowest delay within this time or of its last frames, because noise only adds delay."""
+FILTER_S = 0.15
+"""A partner's vote is the lowest delay in this much of its traffic, because noise only adds delay."""
 
 VOTERS = 3
 """Number of partners that vote. They are those that have reported last, within a response time."""
@@ -146,7 +146,7 @@ class Bandwidth(NamedTuple):
 
 
 class Route:
-    """The base delay and the last window of one route to a partner.
+    """The base delay of one route to a partner.
 
     A one-way delay includes the offset between two clocks, which drifts, and jumps when a machine restarts or wakes up.
     But a queue in one direction cannot be longer than the rise of the round-trip time, which needs only one clock. Any
@@ -157,18 +157,6 @@ class Route:
         self._base_s = math.inf
         self._rtts_s: deque[float] = deque(maxlen=BASE_MINUTES)  # the lowest of each minute
         self._minute_end_s = -math.inf
-        self._window_bytes = 0.0
-        self._used_s = -math.inf
-
-    def open_window(self, now_s: float) -> Window:
-        """Return the window for a stream that begins to send frames. Starting small takes many messages."""
-        size_bytes = self._window_bytes * 0.5 ** ((now_s - self._used_s) / WINDOW_HALF_LIFE_S)
-        return Window(max(START_WINDOW_BYTES, size_bytes))
-
-    def record_window(self, window: Window, now_s: float) -> None:
-        """Record a window whose frames have just been acknowledged."""
-        self._window_bytes = window.size_bytes
-        self._used_s = now_s
 
     @property
     def rtt_s(self) -> float:
@@ -199,6 +187,7 @@ class Window:
     def __init__(self, size_bytes: float = START_WINDOW_BYTES) -> None:
         self.size_bytes = size_bytes
         self._sent_bytes = 0
+        self._sent_s = -math.inf
         self._acked_bytes = 0
         self._asked_bytes = 0
         self._asked_s = -math.inf
@@ -213,11 +202,16 @@ class Window:
         """The size of a frame of which two fit into the window."""
         return int(self.size_bytes / 2)
 
+    def resume(self, now_s: float) -> Window:
+        """Return the window for the next stream on the same connection. Starting small would take many messages."""
+        return Window(max(START_WINDOW_BYTES, self.size_bytes * 0.5 ** ((now_s - self._sent_s) / WINDOW_HALF_LIFE_S)))
+
     def record_frame(self, size_bytes: int, now_s: float, report_s: float) -> bool:
         """Record that a frame is sent, and return whether it asks for a report, which is due every `report_s`."""
         if not self._sent_bytes:
             self._asked_s = now_s
         self._sent_bytes += size_bytes
+        self._sent_s = now_s
         min_bytes = MIN_REPORT_BYTES if now_s >= self._asked_s + report_s else self.size_bytes // 2
         if self._sent_bytes - self._asked_bytes < min_bytes:
             return False
@@ -240,13 +234,13 @@ class _Voter:
     """What a partner has reported.
 
     Attributes:
-        reports: The times, queueing delays and acknowledged bytes of its recent reports.
+        reports: The times and queueing delays of its recent reports.
         queue_s: Its vote.
         confirmed: The rate that its last report has supported.
         late_share: The share of its recent reports that were a round trip later than its vote.
     """
 
-    reports: deque[tuple[float, float, int]] = field(default_factory=lambda: deque(maxlen=16))
+    reports: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=16))
     queue_s: float = 0.0
     confirmed: float = 0.0
     late_share: float = 0.0
@@ -255,14 +249,12 @@ class _Voter:
     def heard_s(self) -> float:
         return self.reports[-1][0]
 
-    def vote(self, min_s: float, min_bytes: float) -> None:
-        """Set `queue_s` from as many of the last reports as cover the given time and payload."""
-        self.queue_s = math.inf
-        for time_s, queue_s, size_bytes in reversed(self.reports):
-            if self.heard_s - time_s > (RESPONSE_S if min_bytes > 0 else min_s):
-                break
-            self.queue_s = min(self.queue_s, queue_s)
-            min_bytes -= size_bytes
+    def add(self, queue_s: float, now_s: float, report_s: float) -> None:
+        """Update the vote with a report, which already is the lowest delay in about `report_s` of traffic."""
+        self.reports.append((now_s, queue_s))
+        first_s, _ = self.reports[-min(len(self.reports), max(1, round(FILTER_S / report_s)))]
+        since_s = max(now_s - RESPONSE_S, min(now_s + report_s - FILTER_S, first_s))
+        self.queue_s = min(each_s for time_s, each_s in self.reports if time_s >= since_s)
 
 
 class _DeliveryRate:
@@ -394,8 +386,7 @@ class RateController:
         self._delivery.add(acked_bytes, now_s, response_s)
 
         voter = self._voters.setdefault(partner, _Voter())
-        voter.reports.append((now_s, queue_s, acked_bytes))
-        voter.vote(FILTER_S - self.report_s, FILTER_FRAMES * self.frame_bytes())  # Each report is a minimum already.
+        voter.add(queue_s, now_s, max(self.report_s, self.transmission_s(MIN_REPORT_BYTES)))
         voter.confirmed = self._estimate * target_s / max(target_s, voter.queue_s)
         # Near the user's limit, messages are delayed by this peer's own token bucket.
         is_below_limit = self._delivery.bits_per_s < NEAR_CAPACITY * self._max_bits_per_s

@@ -362,6 +362,7 @@ class _End:
         self._remote = remote
         self.peer_id = remote.peer_id
         self.is_relayed = False
+        self.connection_id = object()
         self.is_local = False
         self.is_paced = False
         self.sent_bytes = 0

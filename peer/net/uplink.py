@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
+from collections.abc import Hashable
 from contextlib import suppress
 
 from cachetools import LRUCache
@@ -42,12 +43,14 @@ class Uplink:
         is_paced: Whether frames wait for the controller. Those of a server do not, since no household shares its
             connection, and the delays that it sees are those of its partners.
         waiting_frames: Number of streams whose next frame is waiting.
+        windows: The window of the last stream that has sent frames on each connection.
     """
 
     def __init__(self, max_bits_per_s: float | None = None) -> None:
         self.controller = RateController(max_bits_per_s or math.inf)
         self.is_paced = True
         self.waiting_frames = 0
+        self.windows = LRUCache[Hashable, Window](MAX_ROUTES)
         self._routes = LRUCache[tuple[str, bool, bool], Route](MAX_ROUTES)
         self._sends_s = deque([0.0], maxlen=TIMED_SENDS)
         self._epoch_s = runtime.monotonic()
@@ -79,6 +82,7 @@ class PacedStream:
 
     def __init__(self, stream: Stream, peer_id: str, uplink: Uplink, route: Route) -> None:
         self.peer_id = peer_id
+        self.connection_id = stream.connection_id
         self._stream = stream
         self._uplink = uplink
         self._route = route
@@ -86,6 +90,7 @@ class PacedStream:
         self._echo: Echo | None = None  # of the fastest message since the last echo
         self._frame_bytes = 0  # received so far
         self._is_report_due = False
+        self._last_window = uplink.windows.get(stream.connection_id) or Window()
         self._used_window: Window | None = None
         self._acknowledged = Notifier()
         self._partner_lag_s = 0.0
@@ -131,7 +136,7 @@ class PacedStream:
         stamped = Message()
         stamped.CopyFrom(message)
         if uplink.is_paced and (size_bytes := self._payload_bytes(message)):
-            self._used_window = self._window
+            self._used_window = uplink.windows[self.connection_id] = self._window
             await self._wait_for_turn(size_bytes)
             stamped.wants_echo = self._window.record_frame(size_bytes, uplink.now(), uplink.controller.report_s)
         # An empty message with an echo would be taken for a report.
@@ -163,8 +168,8 @@ class PacedStream:
 
     @property
     def _window(self) -> Window:
-        """The stream's window, which follows that of the route until the first frame."""
-        return self._used_window or self._route.open_window(self._uplink.now())
+        """The stream's window, which follows that of the previous stream on its connection until the first frame."""
+        return self._used_window or self._last_window.resume(self._uplink.now())
 
     def _payload_bytes(self, message: Message) -> int:
         """Return the size of the payload if a message is part of a leg or of a block, and otherwise 0.
@@ -229,8 +234,6 @@ class PacedStream:
         own_s = uplink.controller.transmission_s(echo.size_bytes) + uplink.lag_s + self._partner_lag_s
         queue_s = max(0.0, delay_s - own_s)
         acked_bytes = self._window.acknowledge(echo.frame_bytes, queue_s, uplink.controller.target_s)
-        if acked_bytes:
-            self._route.record_window(self._window, now_s)
         self._acknowledged.notify()
         uplink.controller.report(self.peer_id, acked_bytes, queue_s, self._route.rtt_s, now_s, echo.late_s)
 

@@ -101,9 +101,10 @@ class Household:
             yield 0.05
 
     def _send(self, controller: RateController, partner: Partner, leg_s: float, streams: int) -> Process:
+        window = Window()
         while True:
             left_bytes = leg_s * self.uplink.bits_per_s / 8
-            window = partner.route.open_window(self.now_s)
+            window = window.resume(self.now_s)
             sent_bytes = 0
             frames: list[tuple[float, int]] = []  # the delays and sizes since the last report
             while sent_bytes < left_bytes:
@@ -134,6 +135,5 @@ class Household:
         queue_s = partner.route.measure_queue(delay_s, delay_s + partner.latency_s, self.now_s)
         queue_s = partner.lie(max(0.0, queue_s - controller.transmission_s(size_bytes)))
         acked_bytes = window.acknowledge(total, queue_s, controller.target_s)
-        partner.route.record_window(window, self.now_s)
         controller.report(partner.name, acked_bytes, queue_s, partner.route.rtt_s, self.now_s, frames[-1][0] - delay_s)
         yield from ()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
+
 from peer.net.base import Stream
 from peer.net.ledbat import UNPACED_FRAME_BYTES
 from peer.net.wire.peer_pb2 import Message
@@ -26,6 +28,10 @@ class ForwardingStream:
     @property
     def received_bytes(self) -> int:
         return self._stream.received_bytes
+
+    @property
+    def connection_id(self) -> Hashable:
+        return self._stream.connection_id
 
     @property
     def frame_bytes(self) -> int:
