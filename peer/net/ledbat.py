@@ -81,6 +81,9 @@ RESPONSE_S, RESPONSE_ROUND_TRIPS, RESPONSE_FRAMES = 0.5, 3, 16
 GROWTH, MAX_GROWTH, MAX_DECLINE = 0.04, math.log(2), 2.0
 """Changes of the logarithm of the estimate in two response times: at first if the queue is empty, and at most."""
 
+CALM_REPORTS = 3
+"""Number of consecutive reports of a queue after which the growth starts slowly again. TCP's own start causes fewer."""
+
 NEAR_CAPACITY = 0.9
 """At this fraction of the known capacity, the growth starts slowly again, as in CUBIC (RFC 9438)."""
 
@@ -212,7 +215,7 @@ class Window:
             self._asked_s = now_s
         self._sent_bytes += size_bytes
         self._sent_s = now_s
-        min_bytes = MIN_REPORT_BYTES if now_s >= self._asked_s + report_s else self.size_bytes // 2
+        min_bytes = MIN_REPORT_BYTES if self.is_full or now_s >= self._asked_s + report_s else self.size_bytes // 2
         if self._sent_bytes - self._asked_bytes < min_bytes:
             return False
         self._asked_bytes = self._sent_bytes
@@ -386,7 +389,7 @@ class RateController:
         self._delivery.add(acked_bytes, now_s, response_s)
 
         voter = self._voters.setdefault(partner, _Voter())
-        voter.add(queue_s, now_s, max(self.report_s, self.transmission_s(MIN_REPORT_BYTES)))
+        voter.add(queue_s, now_s, max(self.report_s, 8 * MIN_REPORT_BYTES / self.rate))
         voter.confirmed = self._estimate * target_s / max(target_s, voter.queue_s)
         # Near the user's limit, messages are delayed by this peer's own token bucket.
         is_below_limit = self._delivery.bits_per_s < NEAR_CAPACITY * self._max_bits_per_s
@@ -403,7 +406,8 @@ class RateController:
         error = (target_s - queue_s) / response_s
         limited_s = min(self._limited_s, response_s)
         self._limited_s = 0.0
-        self._calm_s = self._calm_s + limited_s if queue_s < target_s / 2 else 0.0
+        lasting_s = min(queue_s, *(each_s for _, each_s in list(voter.reports)[-CALM_REPORTS:]))
+        self._calm_s = self._calm_s + limited_s if lasting_s < target_s / 2 else 0.0
         if error > 0:
             growth = min(MAX_GROWTH, GROWTH * (1 - queue_s / target_s) * (1 + (self._calm_s / (2 * response_s)) ** 2))
             self._raise_estimate(growth * limited_s / (2 * response_s), sorted(each.confirmed for each in known))
