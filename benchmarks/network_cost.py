@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from argparse import ArgumentParser, Namespace
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +31,10 @@ MBIT_PER_LAYER, MIN_LAYERS, MAX_LAYERS = 8, 2, 48
 """The model has layers of a million weights, and grows with the connection so that exchanges can fill it."""
 
 JUMBO_MBIT = 100
-"""Faster connections have packets of 9,000 bytes, because the emulator could not forward enough ordinary ones."""
+"""Faster connections have packets of 9,000 bytes, because the emulator could not forward enough ordinary ones.
+
+On slower ones, the versions run at the same time, because the speed of a shared machine varies from minute to minute.
+"""
 
 TCP_WARM_UP_S, TCP_S = 3.0, 4.0
 
@@ -61,11 +65,14 @@ def measure(options: Namespace, folder: Path) -> Report:
     """Return one row for each bandwidth and version."""
     folder = folder.resolve()
     trees = {options.baseline: check_out(options.baseline, folder / "baseline")} if options.baseline else {}
+    trees["current"] = ROOT
     rows = []
     for mbit in options.mbit or RATES_MBIT:
         tcp_mbit = measure_tcp(mbit)
-        for version, tree in (trees | {"current": ROOT}).items():
-            row = measure_peers(mbit, tree, folder / f"{version}-{mbit}", options.seconds)
+        groups = [[each] for each in trees.values()] if mbit > JUMBO_MBIT else [list(trees.values())]
+        results = [each for group in groups for each in run_pairs(mbit, group, folder, options.seconds)]
+        for version, result in zip(trees, results, strict=True):
+            row = summarize(result)
             row |= {"mbit": mbit, "version": version, "tcp_mbit": tcp_mbit}
             row["tcp_share"] = row["exchange_mbit"] / tcp_mbit
             log(str(row))
@@ -103,31 +110,51 @@ def measure_tcp(mbit: int) -> float:
         return 8e-6 * (network.traffic(0).received_bytes - before_bytes) / TCP_S
 
 
-def measure_peers(mbit: int, tree: Path, folder: Path, seconds: float) -> dict[str, Any]:
-    """Run two peers with the package in the folder `tree`, and return what the second one has measured."""
+def run_pairs(mbit: int, trees: list[Path], folder: Path, seconds: float) -> list[dict[str, Any]]:
+    """Run two peers with the package in each of the folders `trees`, and return what the second ones have measured."""
     layers = max(MIN_LAYERS, min(MAX_LAYERS, mbit // MBIT_PER_LAYER))
-    folder.mkdir(parents=True)
-    with connect_hosts(mbit) as network, (folder / "peers.log").open("w") as errors:
+    folder.mkdir(parents=True, exist_ok=True)
+    with ExitStack() as stack, (folder / "peers.log").open("a") as errors:
+        networks = {tree: stack.enter_context(connect_hosts(mbit)) for tree in trees}
 
-        def run_peer(host: int, *link: str) -> str:
-            arguments = [ROOT / "tests/wan/metered_peer.py", folder / f"peer-{host}", layers, seconds, *link]
-            command = [sys.executable, *map(str, arguments)]
+        def start_peer(tree: Path, host: int, *link: str) -> subprocess.Popen[str]:
+            home = folder / f"{tree.name}-{mbit}-{host}"
+            command = list(map(str, [sys.executable, ROOT / "tests/wan/metered_peer.py", home, layers, seconds, *link]))
             env = os.environ | {"PYTHONPATH": str(tree), "OMP_NUM_THREADS": "1"}
-            return read_line(network.popen(host, command, env=env, stdout=subprocess.PIPE, stderr=errors, text=True))
+            env.pop("GRPC_EXPERIMENTS", None)  # This process has set it, but the baseline may not.
+            pipe = subprocess.PIPE
+            return networks[tree].popen(host, command, env=env, stdin=pipe, stdout=pipe, stderr=errors, text=True)
 
-        result = json.loads(run_peer(1, run_peer(0)))
+        organizers = {tree: start_peer(tree, 0) for tree in trees}
+        peers = [start_peer(tree, 1, read_line(each)) for tree, each in organizers.items()]
+        for action in (read_line, begin_phase, read_line):
+            for each in peers:
+                action(each)
+        results = []
+        for each in peers:  # Tiny operations need a whole core, so they take turns.
+            begin_phase(each)
+            results.append(json.loads(read_line(each)))
+    return results
+
+
+def summarize(result: dict[str, Any]) -> dict[str, Any]:
+    """Return the columns that follow from the measurements of a peer."""
     begin_s, end_s = result["begin_s"], result["end_s"]
     exchanges = [each for each in result["events"] if each["event"] == "exchange"]
     sent_mb = sum(each["bytes_sent"] * share_within(each, begin_s, end_s) for each in exchanges) / 1e6
     control_s, own_s = map(sum, zip(*result["pairs_s"], strict=True))
     return {
-        "million_weights": layers,
         "exchange_mbit": 8 * sent_mb / (end_s - begin_s),
         "cores": result["cpu_s"] / (end_s - begin_s),
         "cpu_ms_per_mb": 1000 * result["cpu_s"] / sent_mb,
         "slowdown": own_s / control_s - 1,
         "failed": sum(each.get("outcome") == "failed" for each in result["events"]),
     }
+
+
+def begin_phase(process: subprocess.Popen[str]) -> None:
+    """Let a peer begin its next measurement."""
+    print(file=process.stdin, flush=True)
 
 
 def read_line(process: subprocess.Popen[str]) -> str:

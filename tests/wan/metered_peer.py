@@ -1,7 +1,9 @@
 """A library peer for `benchmarks/network_cost.py`: `metered_peer.py HOME LAYERS SECONDS [LINK]`.
 
-Without a link, it creates the run, prints the link and trains until it is killed. With one, it prints its measurements
-as JSON. It has to work with earlier versions of peerloom too.
+Without a link, it creates the run, prints the link and trains until it is killed. With one, it prints a line after
+each phase, and begins the next one when it reads a line. The last line has its measurements as JSON.
+
+It has to work with earlier versions of peerloom too.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ from __future__ import annotations
 import json
 import math
 import multiprocessing
+import select
 import sys
 import time
 from collections.abc import Callable
@@ -56,18 +59,25 @@ def main(home: str, layers: int, seconds: float, link: str = "") -> None:
             model[0].grad = torch.randn(256)
             optimizer.step()
 
+    def end_phase(line: str) -> None:
+        print(line, flush=True)
+        while not select.select([sys.stdin], [], [], 0)[0]:
+            train(STEP_S)
+        sys.stdin.readline()
+
     if not link:
-        print(swarm.link, flush=True)
-        train(math.inf)
+        end_phase(swarm.link)
+        return
     train(WARM_UP_S)
+    end_phase("warm")
     result: dict[str, Any] = {"begin_s": time.time()}
     before_s = background_cpu_s()
     train(seconds)
     result |= {"end_s": time.time(), "cpu_s": background_cpu_s() - before_s}
+    end_phase("measured")
     pairs: list[tuple[float, float]] = []
     train(seconds, lambda: pairs.append((control.apply(time_operations), time_operations())))
-    print(json.dumps(result | {"pairs_s": pairs, "events": events}), flush=True)
-    train(math.inf)
+    end_phase(json.dumps(result | {"pairs_s": pairs, "events": events}))
 
 
 if __name__ == "__main__":
