@@ -19,7 +19,7 @@ def test_no_timeout_is_configurable() -> None:
 
 
 def test_frames_are_acknowledged_before_the_idle_timeout() -> None:
-    assert ledbat.FRAME_S < protocol.ACK_S < averager.IDLE_TIMEOUT_S
+    assert ledbat.LONG_FRAME_S < protocol.ACK_S < averager.IDLE_TIMEOUT_S
 
 
 def test_a_stream_at_the_lowest_rate_makes_progress_before_the_idle_timeout() -> None:
