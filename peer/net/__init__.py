@@ -11,7 +11,7 @@ import os
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # otherwise gRPC prints errors in addition to raising them
 # By default, gRPC restarts its threads in every forked process, such as a data loader worker.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-# gRPC's thread pool wakes several threads for each packet that arrives, which is more than half of a peer's CPU time on
+# gRPC's thread pool wakes several threads for each packet that arrives, which is a large part of a peer's CPU time on
 # a home connection (benchmarks/network_cost.py). Its older poller wakes one. gRPC ignores names that it does not know.
 os.environ.setdefault(
     "GRPC_EXPERIMENTS",
