@@ -148,6 +148,8 @@ class Experiment:
             ConfigError: If the links file cannot be read or its contents are invalid.
         """
         links = _load_links(self.links, self.peers)
+        if self.algorithm != "peerloom" and any(each.gpus > 1 for each in links.peers):
+            raise ConfigError(f"gpus only applies to peerloom; for {self.algorithm}, raise speed or data.batch instead")
         if self.sweeps is None:
             return links
         bits_per_s = self.sweeps * self.sweep_bits / (self.run.rounds * self.round_s(links))
@@ -361,7 +363,7 @@ def _with_longest_sequences(run: Manifest, sources: Sequence[str], cache: Path) 
 def _in_rounds(run: Manifest, settings: Settings) -> Manifest:
     """Replace a run's token budget by the rounds in which the peers would spend it, unless the settings have rounds."""
     links = _load_links(settings.links, settings.peers)
-    tokens_per_s = run.tokens_per_step * sum(1 / each.step_s for each in links.peers)
+    tokens_per_s = run.tokens_per_step * sum(each.batches_per_s for each in links.peers)
     seconds = (run.tokens or math.inf) / tokens_per_s
     default_round_s = min(run.round_seconds or ROUND_S, seconds / MIN_ROUNDS)
     round_s = settings.round_seconds or links.round_s(settings.inner_steps or 0) or max(0.1, default_round_s)

@@ -37,11 +37,12 @@ class _Group:
     latency_ms: Annotated[float, Field(ge=0, le=60_000)] = 0.0
     speed: Annotated[float, Field(ge=1e-3, le=1e3)] = 1.0
     upload: Annotated[float, Field(ge=1e-3, le=1e6)] = 1.0
+    gpus: Annotated[int, Field(ge=1, le=1024)] = 1
     auxiliary: bool = False
 
     def link(self, step_s: float) -> Link:
         """Return the link of each peer in this group, given the duration of a step at a speed of 1."""
-        return Link(self.up_mbit, self.down_mbit, self.latency_ms / 1000, step_s / self.speed, self.upload)
+        return Link(self.up_mbit, self.down_mbit, self.latency_ms / 1000, step_s / self.speed, self.upload, self.gpus)
 
 
 @dataclass(frozen=True)
@@ -60,6 +61,7 @@ class Link:
 
     Attributes:
         upload: The peer's multiple of the bandwidth that is passed to `Links.with_upload`.
+        gpus: The multiple of the run's batch on which the peer trains in each step.
     """
 
     up_mbit: float = math.inf
@@ -67,6 +69,12 @@ class Link:
     latency_s: float = 0.0
     step_s: float = 1.0
     upload: float = 1.0
+    gpus: int = 1
+
+    @property
+    def batches_per_s(self) -> float:
+        """The peer's speed, in units of the run's batch."""
+        return self.gpus / self.step_s
 
 
 @dataclass(frozen=True)

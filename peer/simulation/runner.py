@@ -164,7 +164,7 @@ class Simulation:
 
     def _outcome(self, last: Point) -> Outcome:
         peers = self.world.peers
-        speeds = [1 / link.step_s for link in self.world.links.peers]
+        speeds = [link.batches_per_s for link in self.world.links.peers]
         return Outcome(
             algorithm=self.experiment.algorithm,
             peers=self.experiment.peers,
@@ -193,7 +193,7 @@ def forecast(experiment: Experiment, seconds: float) -> float | None:
     for peer, link in enumerate(links.peers):
         share = presence.online_share(peer, seconds)
         machine = Machine(
-            1 / link.step_s, sweep_bits / BandwidthBudget().allowance(1e6 * link.up_mbit), share, link.step_s
+            link.batches_per_s, sweep_bits / BandwidthBudget().allowance(1e6 * link.up_mbit), share, link.step_s
         )
         arrivals = sum(each.present and each.peer == peer for each in presence.between(0.0, seconds))
         machines.append(with_downloads(machine, share * seconds / arrivals) if arrivals and share else machine)

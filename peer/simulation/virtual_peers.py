@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from functools import cached_property
@@ -49,17 +49,20 @@ class VirtualPeer:
         weights: The tensors of the model that are averaged.
         loss: Loss of the current step, or None if the gradients have not been computed yet.
         tokens: Number of tokens that this peer has trained on.
+        tokens_per_step: Number of tokens in each of its batches.
         sent_bytes: Total number of bytes sent.
     """
 
-    def __init__(self, run: Manifest, model: nn.Module, data: Sequences, shard: int) -> None:
+    def __init__(self, run: Manifest, model: nn.Module, data: Sequences, shard: int, gpus: int = 1) -> None:
         self.model = model
         self.weights = state_of(model).weights
         self.parameters = causal_lm.trained_parameters(model)
         self.loss: float | None = None
         self.tokens = 0
+        self.tokens_per_step = gpus * run.tokens_per_step
         self.sent_bytes = 0.0
         self._run = run
+        self._batch = gpus * run.data.batch
         self._reader = single_source(data)
         self._cursor = Cursor(shard)
         self._device = next(model.parameters()).device
@@ -77,11 +80,10 @@ class VirtualPeer:
 
     @cached_property
     def _accumulator(self) -> GradientAccumulator:
-        data = self._run.data
-        return GradientAccumulator(self.model, Backend(self._device), data.batch, data.sequence_length)
+        return GradientAccumulator(self.model, Backend(self._device), self._batch, self._run.data.sequence_length)
 
     def _read_windows(self) -> Ints:
-        windows, self._cursor = self._reader.read(self._cursor, self._run.data.batch)
+        windows, self._cursor = self._reader.read(self._cursor, self._batch)
         return windows
 
     def prepare_step(self) -> float:
@@ -133,7 +135,10 @@ class World:
         self._gradients = BatchedGradients(self.model)
         has_chats = any(has_conversations(each.train) for each in corpora)
         self._is_batched = not has_chats and (is_plain_decoder(self.model) or not run.is_pretrained)
-        self.peers = [VirtualPeer(run, _copy_trained(self.model), *self._data_of(index)) for index in range(count)]
+        self.peers = [
+            VirtualPeer(run, _copy_trained(self.model), *self._data_of(index), links.peers[index].gpus)
+            for index in range(count)
+        ]
         self.initial_weights = {name: each.detach().clone() for name, each in self.peers[0].weights.items()}
         self.model_bytes = sum(weight.nbytes for weight in self.initial_weights.values())
 
@@ -164,8 +169,7 @@ class World:
             for peer in peers:
                 peer.compute_gradients()
             return
-        size = math.ceil(CHUNK_TOKENS / self.run.tokens_per_step)
-        for chunk in (peers[at : at + size] for at in range(0, len(peers), size)):
+        for chunk in _split_into_chunks(peers):
             windows = torch.stack([peer.read_batch() for peer in chunk])
             losses = self._gradients([peer.parameters for peer in chunk], windows)
             for peer, loss in zip(chunk, losses, strict=True):
@@ -182,6 +186,14 @@ class World:
             return Sequences(rows[0][start : end + (step > 1)], length, 1, run.seed), 0
         shards = max(count, MIN_SHARDS)
         return Sequences(rows, run.data.sequence_length, shards, run.seed), index // len(self.corpora)
+
+
+def _split_into_chunks(peers: Sequence[VirtualPeer]) -> Iterator[list[VirtualPeer]]:
+    """Yield groups of peers whose batches have the same size, and about `CHUNK_TOKENS` tokens in total."""
+    for tokens in sorted({peer.tokens_per_step for peer in peers}):
+        equal = [peer for peer in peers if peer.tokens_per_step == tokens]
+        size = math.ceil(CHUNK_TOKENS / tokens)
+        yield from (equal[at : at + size] for at in range(0, len(equal), size))
 
 
 def _initial_model(run: Manifest, init: Path | None) -> nn.Module:

@@ -353,15 +353,15 @@ class SwarmPeer(_Machine):
                 loss = self._simulation.compute_gradients(local, self._step_s)
                 if swarm is not self._online:
                     break
-                local.tokens += run.tokens_per_step
-                optimizer.step(loss=loss, work=run.tokens_per_step)
+                local.tokens += local.tokens_per_step
+                optimizer.step(loss=loss, work=local.tokens_per_step)
 
     def _limit_overhead(self) -> None:
         """Replace the time budgets, which do not limit work that takes no virtual time."""
         components = self.swarm.node.components
         assert components is not None
         components.checkpoints.schedule = SaveSchedule(bytes_per_day=0)  # A simulated peer never crashes.
-        components.validator.min_cost_s = self._step_s * VALIDATION_TOKENS / self._run.tokens_per_step
+        components.validator.min_cost_s = self._step_s * VALIDATION_TOKENS / self.local.tokens_per_step
 
 
 class _ValidationLoss:
