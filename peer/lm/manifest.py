@@ -486,6 +486,11 @@ class Manifest(Run):
         return self.data.batch * self.data.sequence_length
 
     @property
+    def tuned_step_work(self) -> float:
+        """See `Run.tuned_step_work`."""
+        return self.tokens_per_step
+
+    @property
     def is_4bit(self) -> bool:
         """Whether the run trains adapters on a quantized base model."""
         return bool(self.lora and self.lora.load_in_4bit)

@@ -5,6 +5,9 @@
 * **Every step moves the swarm's mean equally far.** Let v be a peer's speed relative to the fastest peer. Its work
   weight is √v and its learning rate is multiplied by 1 / √v, so their product is the same for all peers, and so is the
   noise that each peer adds per second.
+* **A large batch counts for what it holds.** With Adam or Muon, a batch that is k times as large gives a step of the
+  same length with √k times the signal. The work weight supplies the other √k, so the learning rate makes up only for
+  fewer steps, and not for smaller batches. See also `BATCH_EXPONENT`.
 * **The step size follows the measured divergence** (consensus control; Kong et al., arXiv:2102.04828). A swarm can take
   steps that are f A times as large as those of one peer. The factor f drives the peers apart, and the gain A delays
   their response to the gradient. A feedback loop therefore makes f as large as the divergence allows.
@@ -49,8 +52,22 @@ MAX_SPEED_RATIO = 4.0
 One peer's claim could otherwise give the whole swarm the highest learning rate.
 """
 
+BATCH_EXPONENT = 0.25
+"""A peer's learning rate and weight decay each grow with this power of its batch, relative to `Run.tuned_step_work`.
+
+A batch that is k times as large then does what k peers do: their steps grow by k^¾, and averaging divides them by √k.
+"""
+
 MAX_SHORT_RUN_DECAY = 4.0
 """Largest factor by which the weight decay grows in a run that is shorter than the one it was tuned for."""
+
+
+@dataclass(frozen=True)
+class PeerSpeed:
+    """The work that a peer does per second and per step, in `Run.unit`."""
+
+    work_per_s: float
+    step_work: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -70,27 +87,27 @@ class SwarmSpeeds:
     slowdown: float = 1.0
 
     @classmethod
-    def of(
-        cls, own: float, sample: Sequence[float], peers: int, batch_ratio: float = 1.0, max_ratio: float = math.inf
-    ) -> SwarmSpeeds:
+    def of(cls, own: PeerSpeed, sample: Sequence[PeerSpeed], peers: int, max_ratio: float = math.inf) -> SwarmSpeeds:
         """Summarize a swarm.
 
         Args:
-            own: This peer's speed, in work per second.
-            sample: The speeds of a random sample of the other peers.
+            own: This peer.
+            sample: The claims of a random sample of the other peers.
             peers: Number of other peers.
-            batch_ratio: This peer's work per step, divided by that of a typical peer. A peer that is slow because its
-                batches are small takes no fewer steps than the others, and must not take larger ones.
             max_ratio: See `MAX_SPEED_RATIO`.
         """
-        if not own or not sample:
+        if not own.work_per_s or not sample:
             return cls()
-        fastest = max(own, *sample)
-        total = (own + peers * fmean(sample)) / fastest
-        total_weight = (math.sqrt(own) + peers * fmean(map(math.sqrt, sample))) / math.sqrt(fastest)
-        speeds = sorted(filter(None, [own, *sample]))
-        matched = min(fastest, max_ratio * speeds[3 * len(speeds) // 4 - 1])
-        return cls(max(1.0, total), max(1.0, total_weight), max(1.0, min(1.0, batch_ratio) * matched / own))
+        others = [each.work_per_s for each in sample]
+        fastest = max(own.work_per_s, *others)
+        total = (own.work_per_s + peers * fmean(others)) / fastest
+        total_weight = (math.sqrt(own.work_per_s) + peers * fmean(map(math.sqrt, others))) / math.sqrt(fastest)
+        # A peer is ahead only as far as it both does more work and takes more steps. A false batch size therefore
+        # cannot raise the learning rate.
+        paces = [each.work_per_s * min(1.0, own.step_work / each.step_work) for each in (own, *sample)]
+        paces = sorted(filter(None, paces))
+        matched = min(paces[-1], max_ratio * paces[3 * len(paces) // 4 - 1])
+        return cls(max(1.0, total), max(1.0, total_weight), max(1.0, matched / own.work_per_s))
 
     @property
     def growth(self) -> float:
@@ -110,6 +127,7 @@ class Conditions:
         inner_momentum: Momentum factor (or β₁) of the inner optimizer.
         divergence: The median divergence from recent partners, or None if it has not been measured.
         step_work: Amount of data in one step, in `Run.unit`.
+        tuned_step_work: See `Run.tuned_step_work`.
     """
 
     speeds: SwarmSpeeds
@@ -119,6 +137,7 @@ class Conditions:
     inner_momentum: float = 0.0
     divergence: float | None = None
     step_work: float = 1.0
+    tuned_step_work: float = math.inf
 
     @property
     def is_alone(self) -> bool:
@@ -137,7 +156,7 @@ class OuterSettings:
         decay_scale: Factor applied to the inner optimizer's weight decay.
         speed_scale: Factor applied to this peer's speed when its work weight is computed. A peer receives deltas only
             between its steps, so with fewer than `OUTER_STEPS_PER_LAG` steps per lag, its weights are outdated.
-        swarm_lr_scale: The factor f, which is `lr_scale` without the compensation for a slow peer.
+        swarm_lr_scale: The factor f, which is `lr_scale` without the factors for slow steps and large batches.
         max_step_scale: The value of f A when the divergence does not hold it down.
         target_divergence: The divergence above which f falls, and below which it rises.
     """
@@ -167,11 +186,12 @@ def adapt(config: OuterConfig, previous: OuterSettings, conditions: Conditions) 
     max_step_scale = max(min_gain, min(speeds.growth, max_scale * max_gain))
     # The weight decay is multiplied by f A too, but should only grow with the square root of the swarm's work.
     size_decay = min(1.0, math.sqrt(speeds.total) / min(speeds.growth, max_step_scale))
+    batch_scale = max(1.0, conditions.step_work / conditions.tuned_step_work) ** BATCH_EXPONENT
     return OuterSettings(
         gain=gain,
         lag_steps=lag_steps,
-        lr_scale=min(config.max_lr_scale, scale * math.sqrt(speeds.slowdown)),
-        decay_scale=size_decay * _length_decay(config, conditions),
+        lr_scale=min(config.max_lr_scale, scale * batch_scale * math.sqrt(speeds.slowdown)),
+        decay_scale=size_decay * batch_scale * _length_decay(config, conditions),
         speed_scale=min(1.0, _idle_lag_steps(conditions) / OUTER_STEPS_PER_LAG),
         swarm_lr_scale=scale,
         max_step_scale=max_step_scale,
@@ -200,7 +220,8 @@ def _lag_steps(config: OuterConfig, conditions: Conditions) -> float:
 
 def _length_decay(config: OuterConfig, conditions: Conditions) -> float:
     """Return the factor with which the total decay of a run grows with the square root of its length."""
-    fastest_work = conditions.run_steps * conditions.speeds.slowdown * conditions.step_work
+    step_work = min(conditions.step_work, conditions.tuned_step_work)  # `batch_scale` accounts for the rest.
+    fastest_work = conditions.run_steps * conditions.speeds.slowdown * step_work
     if not (config.weight_decay_tokens and fastest_work):
         return 1.0
     return min(MAX_SHORT_RUN_DECAY, math.sqrt(config.weight_decay_tokens / fastest_work))

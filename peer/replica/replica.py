@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
-from statistics import fmean, median_low
+from statistics import fmean
 from typing import Any, Protocol
 
 import torch
@@ -27,7 +27,15 @@ from peer.net.records.summary import StateSummary, WeightsStatus
 from peer.net.records.token_count import MAX_TOKENS, bound_speeds
 from peer.net.records.validation import Validation
 from peer.net.records.work_counter import WorkCounter
-from peer.replica.outer_rule import MAX_SPEED_RATIO, OUTER_STEPS_PER_LAG, Conditions, OuterSettings, SwarmSpeeds, adapt
+from peer.replica.outer_rule import (
+    MAX_SPEED_RATIO,
+    OUTER_STEPS_PER_LAG,
+    Conditions,
+    OuterSettings,
+    PeerSpeed,
+    SwarmSpeeds,
+    adapt,
+)
 from peer.replica.outer_step import local_update_norm, momentum_of, outer_step
 from peer.replica.projection import find_frozen, project_frozen, project_weights
 from peer.replica.round_clock import RoundClock
@@ -347,6 +355,7 @@ class Replica:
             inner_momentum=momentum_of(self.optimizer),
             divergence=self._divergence,
             step_work=clock.mean_step_work,
+            tuned_step_work=self.run.tuned_step_work,
         )
         self.outer = adapt(self.run.outer, self.outer, conditions)
 
@@ -602,17 +611,19 @@ class Replica:
         own_speed, *speeds = bound_speeds([clock.work_per_s, *claims], self.max_speed)
         counted = [speed * is_partner(each.summary) for each, speed in zip(sample, speeds, strict=True)]
         clock.others_per_s = peers * fmean(counted or [0.0])
-        useful = [0.0 if each.peer_id in idle else speed for each, speed in zip(sample, speeds, strict=True)]
+        useful = [
+            PeerSpeed(0.0 if each.peer_id in idle else speed, each.claims.step_work or clock.mean_step_work)
+            for each, speed in zip(sample, speeds, strict=True)
+        ]
         self._others = [
             Machine(speed, each.claims.sweep_s, peers / len(sample), (each.claims.step_work or 0.0) / speed)
             for each, speed in zip(sample, speeds, strict=True)
             if speed and each.claims.tokens_per_s and each.claims.sweep_s
         ]
         self.useful_sweep_s = self._find_useful_sweep_s()
-        batch = median_low([clock.mean_step_work, *(each.claims.step_work or clock.mean_step_work for each in sample)])
-        self._speeds = SwarmSpeeds.of(own_speed, useful, peers, clock.mean_step_work / (batch or 1.0), MAX_SPEED_RATIO)
+        self._speeds = SwarmSpeeds.of(PeerSpeed(own_speed, clock.mean_step_work), useful, peers, MAX_SPEED_RATIO)
         if self.run.exchange.equal_weights:
-            self._speeds = SwarmSpeeds(1.0 + peers, 1.0 + peers, self._speeds.slowdown)
+            self._speeds = replace(self._speeds, total=1.0 + peers, total_weight=1.0 + peers)
         working = [each.claims for each in sample if is_partner(each.summary) and each.peer_id not in idle]
         steps_s = [(each.step_work or 0.0) / each.tokens_per_s for each in working if each.tokens_per_s]
         self._slowest_step_s = max(steps_s, default=0.0)

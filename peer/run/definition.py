@@ -225,6 +225,14 @@ class Run:
         """The limits on the round numbers of this run."""
         return RoundLimits(self.exchange.max_lag, self.round_seconds or MIN_STEP_S * (self.inner_steps or 1))
 
+    @property
+    def tuned_step_work(self) -> float:
+        """The work per step for which the inner optimizer was tuned. Larger batches get larger steps.
+
+        It is infinite in a run of the library, where each script chooses a learning rate that suits its batch.
+        """
+        return math.inf
+
     def start_s(self, amendment: Amendment) -> float:
         """Return the signed Unix time before which nobody has trained, or 0 if there is none.
 

@@ -13,7 +13,15 @@ from torch import Tensor
 
 from peer.averaging.delta import MAX_BATCH
 from peer.lm.optim.config import InnerConfig
-from peer.replica.outer_rule import MAX_DIVERGENCE, Conditions, OuterSettings, SwarmSpeeds, adapt
+from peer.replica.outer_rule import (
+    MAX_DIVERGENCE,
+    MAX_SPEED_RATIO,
+    Conditions,
+    OuterSettings,
+    PeerSpeed,
+    SwarmSpeeds,
+    adapt,
+)
 from peer.replica.outer_step import local_update_norm, momentum_of, outer_step, reset_to_anchor
 from peer.replica.scratch import Scratch
 from peer.replica.state import State, Tensors
@@ -146,7 +154,9 @@ def test_the_scratch_buffer_holds_a_batch_of_a_delta() -> None:
 SPEEDS = st.lists(st.floats(1e-3, 1e3), min_size=2, max_size=30)
 CONDITIONS = st.builds(
     Conditions,
-    speeds=SPEEDS.map(lambda speeds: SwarmSpeeds.of(speeds[0], speeds[1:], len(speeds) - 1)),
+    speeds=SPEEDS.map(
+        lambda speeds: SwarmSpeeds.of(PeerSpeed(speeds[0]), [*map(PeerSpeed, speeds[1:])], len(speeds) - 1)
+    ),
     sweep_steps=st.floats(1e-3, 1e6),
     round_steps=st.floats(0.1, 1e4),
     run_steps=st.floats(1, 1e9),
@@ -159,7 +169,7 @@ BRAKED = OuterSettings(gain=4, swarm_lr_scale=0.25)
 
 
 def equal_peers(count: int, sweep_steps: float = 5.0, run_steps: float = 1000.0) -> Conditions:
-    return Conditions(SwarmSpeeds.of(1.0, [1.0], count - 1), sweep_steps, 16, run_steps)
+    return Conditions(SwarmSpeeds.of(PeerSpeed(1), [PeerSpeed(1)], count - 1), sweep_steps, 16, run_steps)
 
 
 def settle(
@@ -193,7 +203,7 @@ def test_every_step_moves_the_mean_equally_far_with_one_gain_and_one_lag(speeds:
     """The peers take `speeds` steps per second, and exchange the model once in 100 s."""
     everyone = []
     for at, speed in enumerate(speeds):
-        swarm = SwarmSpeeds.of(speed, speeds[:at] + speeds[at + 1 :], len(speeds) - 1)
+        swarm = SwarmSpeeds.of(PeerSpeed(speed), [*map(PeerSpeed, speeds[:at] + speeds[at + 1 :])], len(speeds) - 1)
         conditions = Conditions(swarm, 100 * speed, 1e3 * speed, 1e6 * speed, inner_momentum=0.9)
         everyone.append((speed, adapt(OuterConfig(max_lr_scale=100), START, conditions)))
     moves = [ExchangeConfig().work_weight(each.speed_scale * speed) * each.lr_scale for speed, each in everyone]
@@ -253,10 +263,66 @@ def test_peers_with_few_steps_in_the_whole_run_are_weighted_by_their_speed() -> 
     assert work_weight(1.0) == pytest.approx(50 * work_weight(1 / 50))
 
 
-def test_a_peer_that_is_slow_because_of_its_small_batches_takes_no_larger_steps() -> None:
-    assert SwarmSpeeds.of(1.0, [8.0], 1).slowdown == 8
-    assert SwarmSpeeds.of(1.0, [8.0], 1, batch_ratio=1 / 8).slowdown == 1
-    assert SwarmSpeeds.of(1.0, [1.0], 1, batch_ratio=8).slowdown == 1
+def settings_of(peers: list[PeerSpeed], tuned: float = math.inf) -> list[OuterSettings]:
+    """Return each peer's settings at f = 1. The weight decay suits one step of one unit of work per second."""
+    config = OuterConfig(max_lr_scale=100, weight_decay_tokens=10**6)
+    found = []
+    for at, own in enumerate(peers):
+        speeds = SwarmSpeeds.of(own, peers[:at] + peers[at + 1 :], len(peers) - 1)
+        rate = own.work_per_s / own.step_work
+        conditions = Conditions(speeds, 100 * rate, 1e3 * rate, 1e6 * rate, step_work=own.step_work)
+        found.append(adapt(config, START, replace(conditions, tuned_step_work=tuned)))
+    return found
+
+
+def test_every_sample_moves_the_mean_equally_far_with_adam_and_any_batch_size() -> None:
+    """Each sample's gradient is 0.05 plus standard normal noise, so all batches are below the critical size."""
+    peers = [PeerSpeed(16, 16), PeerSpeed(2, 4), PeerSpeed(1, 1), PeerSpeed(0.25, 1)]
+    generator = torch.Generator().manual_seed(0)
+    moves = []
+    for peer, settings in zip(peers, settings_of(peers), strict=True):
+        x = torch.zeros(20_000)
+        adam = torch.optim.Adam([x], lr=settings.lr_scale)
+        for _ in range(50):
+            x.grad = 0.05 + torch.randn(x.shape, generator=generator) / math.sqrt(peer.step_work)
+            adam.step()
+        moves.append(ExchangeConfig().work_weight(peer.work_per_s) * float(x.mean()) / peer.step_work)
+    assert moves == pytest.approx([moves[0]] * len(peers), rel=0.1)
+
+
+@pytest.mark.parametrize("gpus", [1, 2, 8, 64])
+def test_a_lone_node_has_the_noise_and_the_total_decay_of_a_swarm_of_its_gpus(gpus: int) -> None:
+    (node,) = settings_of([PeerSpeed(gpus, gpus)], tuned=1)
+    member = settings_of([PeerSpeed(1)] * gpus, tuned=1)[0]
+    step_scale = member.gain * member.lr_scale
+    assert node.gain == 1
+    assert node.lr_scale == pytest.approx(step_scale / math.sqrt(gpus))  # the mean of independent steps
+    assert node.lr_scale * node.decay_scale == pytest.approx(step_scale * member.decay_scale)
+
+
+@given(SPEEDS, st.integers(1, 10**6))
+def test_equal_batches_have_no_effect_at_all(speeds: list[float], batch: int) -> None:
+    own, *others = (PeerSpeed(speed, batch) for speed in speeds)
+    assert SwarmSpeeds.of(own, others, len(others)).slowdown == max(speeds) / speeds[0]
+
+
+@given(st.floats(0, 1e12), st.floats(0, 1e15, exclude_min=True))
+def test_a_false_batch_can_only_weaken_the_effect_of_a_claimed_speed(speed: float, batch: float) -> None:
+    def slowdown(claim: PeerSpeed) -> float:
+        return SwarmSpeeds.of(PeerSpeed(1), [PeerSpeed(1)] * 5 + [claim] * 2, 7, MAX_SPEED_RATIO).slowdown
+
+    assert 1 <= slowdown(PeerSpeed(speed, batch)) <= slowdown(PeerSpeed(speed)) <= MAX_SPEED_RATIO
+
+
+def test_a_job_keeps_its_scripts_learning_rate_alone_and_beside_a_slow_partner_with_quick_steps() -> None:
+    job = PeerSpeed(8, 64)
+    assert settings_of([job])[0].lr_scale == settings_of([job, PeerSpeed(1, 1)])[0].lr_scale == 1
+
+
+@pytest.mark.parametrize("tuned", [100, math.inf])
+def test_batches_that_differ_by_a_fifth_hardly_change_the_learning_rate(tuned: float) -> None:
+    everyone = settings_of([PeerSpeed(work, work) for work in (80, 100, 120)], tuned)
+    assert [each.lr_scale for each in everyone] == pytest.approx([1] * 3, rel=0.05)
 
 
 @given(CONDITIONS, st.sampled_from([START, BRAKED, OuterSettings(swarm_lr_scale=8)]))

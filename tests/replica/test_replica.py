@@ -93,6 +93,11 @@ def test_only_a_peer_that_takes_fewer_steps_gets_a_higher_learning_rate() -> Non
     assert with_more_steps.lr_scale == pytest.approx(2 * with_larger_batches.lr_scale)
 
 
+def test_one_node_among_many_single_gpus_is_not_taken_for_a_peer_with_faster_steps() -> None:
+    outer = among([Claims(tokens_per_s=8.0, step_work=8.0)] + [Claims(tokens_per_s=1.0, step_work=1.0)] * 7).outer
+    assert outer.lr_scale == outer.swarm_lr_scale
+
+
 def test_the_momentum_and_the_gain_survive_a_restart(tmp_path: Path) -> None:
     curvature = torch.logspace(-4, -2, 8)
     uninterrupted = Peer(RUN, curvature, 8).train(160)

@@ -118,6 +118,28 @@ def test_the_rule_is_plain_training_alone_and_raises_the_rate_in_a_swarm(make_sw
     assert alone.peers[0].replica.outer.lr_scale == 1 < swarm.peers[0].replica.outer.lr_scale <= 4
 
 
+def test_a_node_gets_the_gradients_of_its_larger_batch_beside_single_gpus() -> None:
+    experiment = make_experiment("peerloom", 4, peers=3)
+    mixed = make_world(experiment, Links((Link(), Link(gpus=4), Link())))
+    mixed.compute_gradients(mixed.peers)
+    for index, gpus in enumerate([1, 4, 1]):
+        data = replace(experiment.run.data, batch=gpus * experiment.run.data.batch)
+        expected = make_world(replace(experiment, run=replace(experiment.run, data=data))).peers[index]
+        expected.compute_gradients()
+        for name, parameter in mixed.peers[index].parameters.items():
+            torch.testing.assert_close(parameter.grad, expected.parameters[name].grad)
+
+
+@pytest.mark.slow
+def test_a_node_and_a_single_gpu_each_keep_the_learning_rate_that_suits_their_batch(make_swarm: MakeSwarm) -> None:
+    experiment = timed(make_experiment("peerloom", 4, peers=2), 100, 12.0)
+    experiment = replace(experiment, run=replace(experiment.run, outer=OuterConfig(max_lr_scale=8)))
+    swarm = make_swarm(make_world(experiment, Links((Link(gpus=16), Link()))))
+    swarm.simulate_round(3)
+    settings = [peer.replica.outer for peer in swarm.peers]
+    assert [each.lr_scale / each.swarm_lr_scale for each in settings] == pytest.approx([2, 1], rel=0.05)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("link", "alarms"), [(Link(), set()), (Link(step_s=110), set()), (Link(up_mbit=6e-4), {"slow-upload"})]

@@ -21,7 +21,7 @@ from peer.membership.member_list import MemberList
 from peer.net.memory_network import MemoryNetwork
 from peer.net.records.member import Claims
 from peer.net.records.summary import StateSummary
-from peer.replica.outer_rule import MAX_SPEED_RATIO, SwarmSpeeds
+from peer.replica.outer_rule import MAX_SPEED_RATIO, PeerSpeed, SwarmSpeeds
 from peer.run.amendment import Amendment
 from peer.run.organizer import with_finish, with_rounds, with_tokens
 from peer.run.schedule import ScheduleConfig
@@ -121,13 +121,14 @@ def test_every_step_trains_even_the_first_and_the_last(limit: str, steps: float)
 
 
 def test_peers_agree_on_the_step_size_of_a_swarm_whatever_their_own_speed() -> None:
-    speeds = [1000.0, 50.0, *[1.0] * 9]
+    speeds = [PeerSpeed(each) for each in (1000, 50, *[1] * 9)]
     growths = [SwarmSpeeds.of(own, speeds[:at] + speeds[at + 1 :], 10).growth for at, own in enumerate(speeds)]
     assert growths == pytest.approx([growths[0]] * 11)
 
 
 def test_the_false_speed_of_a_minority_at_most_doubles_the_learning_rate() -> None:
-    assert math.sqrt(SwarmSpeeds.of(100, [*[100] * 5, 1e12, 1e12], 7, max_ratio=MAX_SPEED_RATIO).slowdown) == 2
+    claims = [PeerSpeed(100)] * 5 + [PeerSpeed(1e12)] * 2
+    assert math.sqrt(SwarmSpeeds.of(PeerSpeed(100), claims, 7, max_ratio=MAX_SPEED_RATIO).slowdown) == 2
 
 
 def test_a_short_duration_keeps_a_warm_up() -> None:
