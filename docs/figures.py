@@ -124,6 +124,27 @@ def _swarm_rows(comparisons: Sequence[Result]) -> list[dict[str, Any]]:
     return [each for each in swarms.values() if "swarm" in each]
 
 
+def nodes(comparison: Result, before: Result) -> str:
+    """Return the runs of grids/nodes.toml, beside those of the rule that took a larger batch for faster steps."""
+    tuned = [row for row in comparison["runs"] if row["algorithm"] == "ddp"]
+    baselines = [(row["seconds_simulated"], row["heldout_average"]) for row in tuned]
+    earlier = [row | {"label": f"previous rule: {row['label']}"} for row in before["runs"]]
+    columns = {
+        "run": ("label", ""),
+        "validation loss by seed": ("losses", ""),
+        "mean": ("heldout_average", ".3f"),
+        "speed-up": ("speedup", ".2f"),
+        "forecast": ("forecast", ".2f"),
+    }
+    rows = [
+        row
+        | {"losses": ", ".join(f"{loss:.3f}" for loss in row["losses"])}
+        | {"speedup": interpolate_speedup(row["seconds_simulated"], row["heldout_average"], baselines)}
+        for row in (*comparison["runs"], *earlier)
+    ]
+    return markdown(columns, rows)
+
+
 def real_daemons(report: Result) -> str:
     """Return the thin swarm of home_swarm.py, after the single machine."""
     alone = [row for row in report["rows"] if row["run"].startswith("alone")]
@@ -230,6 +251,7 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "grid": grid,
     "speedups": speedups,
     "speedup_chart": speedup_chart,
+    "nodes": nodes,
     "real_daemons": real_daemons,
     "weeks": weeks,
     "codec_yield": codec_yield,
