@@ -29,7 +29,7 @@ from peer.averaging.slices import MAX_SLICES
 from peer.events import EventRecord
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.net.hivemind_node import reserved_port
+from peer.net.ports import find_free_port
 from peer.system.home import Home
 
 STEP_S = 2.0
@@ -62,8 +62,8 @@ def measure(options: Namespace, folder: Path) -> Report:
     model = nn.ParameterList(0.02 * torch.randn(shape) for shape in shapes)
     home = Home(folder / "member")
     run = peer.create_run(peer.Run("auxiliary", rounds=1000, round_seconds=30.0), home.path)
-    with reserved_port(0) as port:
-        link = appoint_auxiliary(run, home, "127.0.0.1", port)
+    port = find_free_port()
+    link = appoint_auxiliary(run, home, "127.0.0.1", port)
     command = [*PEER, "auxiliary", str(link), "--home", str(folder / "server")]
     with (folder / "server.log").open("wb") as output:
         server = psutil.Popen(command, cwd=ROOT, stdout=output, stderr=subprocess.STDOUT)

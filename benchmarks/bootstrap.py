@@ -21,6 +21,7 @@ from peer.net.hivemind_node import HivemindNode
 from peer.net.identity import Identity
 from peer.system.home import Home
 from peer.system.subprocesses import ChildProcesses
+from tests.net.lone_node import LoneTransport
 
 TIMEOUT_S = 60.0
 
@@ -55,16 +56,17 @@ async def measure(options: Namespace, folder: Path) -> Report:
             await asyncio.sleep(0.1)
         address, meter = parse_multiaddr(file.read_text().strip()), Meter(child.process.pid)
 
-        node = await join(address)  # it knows no other node, so the bootstrap node gets all requests
+        transport, node = await join(address)  # it knows no other node, so the bootstrap node gets all requests
         await node.get(["nothing"], TIMEOUT_S)
         meter.row("", 1)
         for number in range(options.requests):
             await node.get([f"nothing/{number}"], TIMEOUT_S)
         rows = [meter.row("request", options.requests)]
-        await node.stop()
+        await transport.close()
 
         for _ in range(options.joins):
-            await (await join(address)).stop()
+            transport, _ = await join(address)
+            await transport.close()
         rows.append(meter.row("join", options.joins))
     return Report("Load on `peer bootstrap`", COLUMNS, rows)
 
@@ -87,13 +89,13 @@ class Meter:
         return {"what": what, "number": number, "cpu_ms": each_ms, "a_second": per_second, "memory_mb": memory_mb}
 
 
-async def join(address: Multiaddr) -> HivemindNode:
+async def join(address: Multiaddr) -> tuple[LoneTransport, HivemindNode]:
     """Start a node, and connect it as a peer does."""
-    key = Identity.generate().dht_key()
-    node = await HivemindNode.start(key, 0, ("127.0.0.1", 0), lambda value, expires_s: None, DhtClock())
+    transport = await LoneTransport(Identity.generate()).listen()
+    node = await HivemindNode.start(transport, lambda value, expires_s: None, DhtClock())
     if not await node.connect(address, TIMEOUT_S):
         raise BenchmarkError("the bootstrap node did not respond")
-    return node
+    return transport, node
 
 
 if __name__ == "__main__":

@@ -7,9 +7,6 @@ README.md in this folder explains the table.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import os
-import signal
 import sys
 import time
 from argparse import ArgumentParser, Namespace
@@ -21,7 +18,6 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
-import psutil
 
 from benchmarks.harness import BenchmarkError, Report, log, run_benchmark
 from peer.net.addresses import parse_multiaddr, with_key
@@ -31,15 +27,17 @@ from peer.net.hivemind_node import HivemindNode
 from peer.net.identity import Identity
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Member
+from peer.system.files import raise_file_limit
+from tests.net.lone_node import LoneTransport
 
 REPLACED = 0.1
-"""Fraction of nodes that are killed and replaced."""
+"""Fraction of nodes that are stopped and replaced."""
 
 RENEW_S, LOOK_UP_S, SYNC_S = 25.0, 8.0, 1.0
 """Intervals at which a node stores its record, looks up another one, and checks its neighbors."""
 
 STARTS = 3
-"""Number of nodes started concurrently; p2pd times out when it is starved of CPU."""
+"""Number of nodes started concurrently."""
 
 TIMEOUT_S = 30.0
 ATTEMPTS = 5
@@ -54,7 +52,6 @@ COLUMNS = {
     "lost": ("lost", ".2%"),
     "median ms": ("lookup_ms", ",.0f"),
     "95 % ms": ("slow_lookup_ms", ",.0f"),
-    "MB per node": ("node_mb", ".0f"),
 }
 
 
@@ -68,6 +65,7 @@ def main() -> None:
 
 async def measure(options: Namespace) -> Report:
     """Return one row."""
+    raise_file_limit()
     swarm = Swarm()
     try:
         await swarm.grow(options.nodes)
@@ -82,13 +80,14 @@ class Peer:
     """A DHT node and its background activity."""
 
     identity: Identity
+    transport: LoneTransport
     node: HivemindNode
     clock: DhtClock
     tasks: list[asyncio.Task[None]] = field(default_factory=list)
 
 
 class Swarm:
-    """In-process nodes, each with its own p2pd, that renew and look up records."""
+    """In-process nodes that renew and look up records."""
 
     def __init__(self) -> None:
         self._random = Random(0)
@@ -101,18 +100,19 @@ class Swarm:
     async def join(self) -> Peer:
         """Start a node, and connect it to another one."""
         clock = DhtClock()
-        key = Identity.generate().dht_key()
+        identity = Identity.generate()
+        transport = await LoneTransport(identity).listen()
         node = await HivemindNode.start(
-            key, 0, ("127.0.0.1", 0), lambda signed, expires_s: dht_key(signed, expires_s, clock.now()), clock
+            transport, lambda signed, expires_s: dht_key(signed, expires_s, clock.now()), clock
         )
-        peer = Peer(Identity.generate(), node, clock)
+        peer = Peer(identity, transport, node, clock)
         for _ in range(ATTEMPTS if self._peers else 0):
-            known = self._random.choice(self._peers).node
-            if await node.connect(parse_multiaddr(f"/ip4/127.0.0.1/tcp/{known.port}/p2p/{known.key}"), TIMEOUT_S):
+            known = self._random.choice(self._peers).transport
+            if await node.connect(parse_multiaddr(known.multiaddr), TIMEOUT_S):
                 break
         else:
             if self._peers:
-                await node.stop()
+                await transport.close()
                 raise BenchmarkError("no node responded to a new node; the machine may be overloaded")
         self._peers.append(peer)
         return peer
@@ -175,12 +175,10 @@ class Swarm:
         for number in range(replaced):
             await asyncio.sleep(seconds / replaced)
             victim = self._peers.pop(self._random.randrange(size))
-            os.kill(victim.node.pid, signal.SIGKILL)
             await self._stop(victim)
             self._work(await self.join())
             log(f"{number + 1} of {replaced} nodes replaced, {len(self._lookups_s)} lookups, {self._missed} missed")
         lookups = len(self._lookups_s)
-        p2pds = [psutil.Process(peer.node.pid).memory_info().rss for peer in self._peers]
         return {
             "nodes": size,
             "replaced": replaced,
@@ -189,7 +187,6 @@ class Swarm:
             "lost": self._lost / lookups,
             "lookup_ms": 1000 * median(self._lookups_s),
             "slow_lookup_ms": 1000 * quantiles(self._lookups_s, n=20)[-1],
-            "node_mb": sum(p2pds) / size / 1e6,
         }
 
     @staticmethod
@@ -197,8 +194,7 @@ class Swarm:
         for task in peer.tasks:
             task.cancel()
         await asyncio.gather(*peer.tasks, return_exceptions=True)
-        with contextlib.suppress(OSError):
-            await peer.node.stop()
+        await peer.transport.close()
 
     async def close(self) -> None:
         """Stop all nodes."""

@@ -37,7 +37,7 @@ def measure(options: Namespace, folder: Path) -> Report:
         raise BenchmarkError(missing)
     folder.mkdir(exist_ok=True)
     joiners = [f"{delay_s:g} s after" for delay_s in DELAYS_S]
-    with NatTopology(public="11.0.0.{}/32") as internet, closing(LinearSwarm(folder)) as swarm:
+    with NatTopology() as internet, closing(LinearSwarm(folder)) as swarm:
 
         def join(name: str, delay_s: float = 0.0) -> dict[str, Any]:
             time.sleep(delay_s)

@@ -49,7 +49,8 @@ from peer.lm.daemon.run_data import pin_corpus
 from peer.lm.data.sampler import heldout_batches
 from peer.lm.models import causal_lm
 from peer.lm.training.evaluation import HeldOutComparison
-from peer.net.hivemind_node import save_ports
+from peer.net.addresses import BOOTSTRAP_PORT
+from peer.net.dht_transport import DSCP
 from peer.replica.checkpoints import checkpoint
 from peer.simulation.config import SWEEP_BITS, Experiment, Grid
 from peer.simulation.network_model import Link
@@ -71,11 +72,6 @@ DOWNLOAD_RATIO = 5
 QUEUE_PACKETS = 16
 """Size of a router's queue. The bandwidth is scaled down with the model, so 100 ms would not hold one packet."""
 
-DHT_PORT = 7700
-"""The DHT's packets are delayed but not shaped, because its traffic does not shrink with the model.
-
-It sends about 70 kbit/s, which is 1.4 % of a 5 Mbit/s connection but would be 40 % of the scaled-down one.
-"""
 
 MAX_DIFFERENCE = 0.2
 MIN_GAIN = 1.2
@@ -184,7 +180,7 @@ def train_daemons(
             organizer = Home(folder / "peer-1")
             run = create_run(pin_corpus(run), organizer.path)
             swarm.run_file.write_text(run.to_toml(), encoding="utf-8")
-            appointment = appoint_auxiliary(run, organizer, swarm.network.address(BOOTSTRAP), DHT_PORT)
+            appointment = appoint_auxiliary(run, organizer, swarm.network.address(BOOTSTRAP), BOOTSTRAP_PORT)
             max_mbit = AUXILIARY_RATIO * UPLOAD_SHARE * sum(each.up_mbit for each in links)
             server = swarm.start_auxiliary(appointment, f"--max-upload={max_mbit:.3f}Mbit")
         else:
@@ -192,7 +188,6 @@ def train_daemons(
         for host, link in enumerate(links, 1):
             home = Home(folder / f"peer-{host}")
             home.path.mkdir(mode=0o700, exist_ok=True)
-            save_ports(home.path, 0, DHT_PORT)
             script = checkout / "benchmarks" / "home_swarm.py"
             program = (sys.executable, str(script), "padded", str(link.step_s if len(links) > 1 else 0.0))
             data = ["--data", experiment.run.data.corpus[0]] if auxiliary_share else []
@@ -219,7 +214,8 @@ def emulated_line(link: Link) -> Line:
     """Return the home connection that corresponds to a simulated link."""
     queue_ms = QUEUE_PACKETS * 1500 * 8 / (1000 * link.up_mbit)
     down_mbit = DOWNLOAD_RATIO * link.up_mbit
-    return Line(link.up_mbit, down_mbit, latency_ms=1000 * link.latency_s, queue_ms=queue_ms, unshaped_port=DHT_PORT)
+    # The DHT's packets are delayed but not shaped, because its traffic does not shrink with the model.
+    return Line(link.up_mbit, down_mbit, latency_ms=1000 * link.latency_s, queue_ms=queue_ms, unshaped_dscp=DSCP)
 
 
 def training_bits(peer: EmulatedPeer) -> float:

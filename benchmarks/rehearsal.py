@@ -39,6 +39,7 @@ from peer.lm.data.token_files import load_corpus
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.training.evaluation import HeldOutComparison
+from peer.net.dht_transport import DSCP
 from peer.replica.checkpoints import checkpoint
 from peer.system import event_log, toml
 from peer.system.home import Home
@@ -49,7 +50,6 @@ from tests.wan.nat_topology import Nat, Node, missing_requirement, put_behind
 RECIPE = ROOT / "benchmarks" / "grids" / "rehearsal.toml"
 STAND_IN = ROOT / "tests" / "support" / "stand_in_daemon.py"
 PUBLIC, ORGANIZER = "public", "organizer"
-DHT_PORT = 7700
 
 STEPS_S = (1.0, 2.0, 2.0, 4.0)
 UPLINKS_MBIT = (3.0, 0.6, 0.6, 0.3, 0.3)
@@ -77,7 +77,7 @@ class Household:
     def line(self) -> Line:
         """The emulated connection."""
         queue_ms = max(MIN_QUEUE_MS, QUEUE_PACKETS * 12 / self.up_mbit)
-        return Line(self.up_mbit, 5 * self.up_mbit, self.latency_ms, queue_ms=queue_ms, unshaped_port=DHT_PORT)
+        return Line(self.up_mbit, 5 * self.up_mbit, self.latency_ms, queue_ms=queue_ms, unshaped_dscp=DSCP)
 
 
 FULL_SIZE_HOMES = {

@@ -35,7 +35,7 @@ def command(**flags: Any) -> None:
     LINK is printed by the organizer's `peer run appoint`, and contains this server's address and ports. The server
     needs no GPU, no data and no model code. It is also the run's bootstrap node and relay, keeps the model while all
     members are offline, and serves it after the run has ended. If its connection is slower than 1 Gbit/s, set
-    --max-upload. Set --port only if a router forwards the link's ports to other ones. The link and the options
+    --max-upload. Set --port only if a router forwards the link's port to another one. The link and the options
     are saved for the next start, and `peer service` keeps the peer running.
     """
     config = load_node_config(flags, {})

@@ -14,7 +14,7 @@ from peer.lm.daemon.config import MODEL, Config
 from peer.net.addresses import BOOTSTRAP_PORT, ip_version, is_loopback, parse_multiaddr
 from peer.net.identity import Identity
 from peer.net.join_link import JoinLink
-from peer.net.link_scope import Scope, scope_of
+from peer.net.link_scope import Scope, scope_of, select_first_node
 from peer.system.files import raise_file_limit
 from peer.system.home import BOOTSTRAP_HOME, RENEW_S, Home
 from peer.system.signals import run_until_signal
@@ -36,10 +36,13 @@ def command(**flags: Any) -> None:
     """Run a bootstrap node for peer discovery and relaying until interrupted.
 
     The node does not train, so it needs no GPU and little memory, but it must accept inbound connections. It writes its
-    address to HOME/address and prints it for use with --bootstrap. It listens on two consecutive TCP ports, by
-    default 7700 and 7701. One node can serve any number of runs. With a run's LINK, it relays only for that run,
+    address to HOME/address and prints it for use with --bootstrap. It listens on one TCP port, by
+    default 7700. One node can serve any number of runs. With a run's LINK, it relays only for that run,
     so that strangers cannot occupy it. The link and the options are saved for the next start, and `peer service`
     keeps the node running.
+
+    On a cluster whose compute nodes reach only the login node, run `peer bootstrap LINK` on the login node, and add its
+    address to `peer join LINK` with --bootstrap.
     """
     config = load_node_config(flags, {"home": BOOTSTRAP_HOME, "port": BOOTSTRAP_PORT, "max_upload": MAX_UPLOAD})
     if config.quota is not None:
@@ -66,7 +69,7 @@ async def _serve(config: Config, flags: dict[str, Any]) -> None:
                 f"'{home.address}' to start with a new key, and then share new links"
             )
         identity = Identity.load(home.path)
-        endpoint = replace(config.endpoint, dht_first=True, lan=False, secret=config.link.secret if config.link else "")
+        endpoint = replace(config.endpoint, is_public=True, lan=False, secret=config.link.secret if config.link else "")
         network = InternetNetwork(identity, home.path, endpoint, RateLimits(config.max_upload, relay_share=1.0))
         tasks: list[asyncio.Task[None]] = []
         try:
@@ -81,7 +84,7 @@ async def _serve(config: Config, flags: dict[str, Any]) -> None:
             home.write_address(best)
             click.echo(_describe_node(best, others, network.is_isolated, config.link))
             for failure in network.bootstrap_failures:
-                if failure.found_key:
+                if failure.has_other_key:
                     click.echo(f"The {failure.detail}")
             reported: list[str] = []
             while True:
@@ -104,10 +107,11 @@ def _is_loopback(address: str) -> bool:
 def _describe_node(best: str, others: list[str], isolated: bool, link: JoinLink | None) -> str:
     lines = [
         "Add this address to the command that starts your run, and then share the run's join link. For example:",
-        f"  peer join --model {MODEL} --bootstrap {best}",
+        f"  peer join --model {MODEL} --bootstrap {' --bootstrap '.join(select_first_node([best, *others]))}",
     ]
     if link is not None:
         lines = [f"This node relays only for the members of run {link.run_id}. Its address is:", f"  {best}"]
+        lines += ["A machine that can reach only this one joins with: peer join LINK --bootstrap ADDRESS"]
     if others:
         lines += ["This node's other addresses:", *(f"  {address}" for address in others)]
     if _is_loopback(best):

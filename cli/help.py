@@ -135,10 +135,10 @@ SETTINGS = {
     },
     "Network": {
         "--bootstrap MULTIADDR": "Address of any node in the swarm. May be repeated.",
-        "--port N": "Listen on the TCP ports N and N+1. If possible, forward them on your router; peers can join "
+        "--port N": "Listen on the TCP port N. If possible, forward it on your router; peers can join "
         "through this machine only if both are open.",
         "--listen IP": "Local address to listen on.  [default: all]",
-        "--announce HOST[:PORT]": "Public address of this machine, if it cannot be detected.",
+        "--announce HOST[:PORT]": "Public address of this machine, if it cannot be detected or its port is mapped.",
         "--port-mapping/--no-port-mapping": "Ask the router to forward a port (UPnP) if necessary.  [default: on]",
         "--relay/--no-relay": "Relay traffic for peers behind NAT, using up to 25% of the upload limit.  [default: on]",
         "--lan/--no-lan": "Discover peers on the local network (mDNS).  [default: on]",

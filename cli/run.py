@@ -23,10 +23,10 @@ from peer.lm.definition import Definition
 from peer.membership import member_list
 from peer.membership.member_list import require_compatible
 from peer.monitoring.status import OFFLINE_STATES, known_bootstraps, read_status
-from peer.net.addresses import BOOTSTRAP_PORT, MAX_PORT, parse_announce
+from peer.net.addresses import BOOTSTRAP_PORT, parse_announce
 from peer.net.base import Network
 from peer.net.join_link import MAX_BOOTSTRAPS, JoinLink
-from peer.net.link_scope import describe_scope, shareable
+from peer.net.link_scope import describe_scope, select_first_node, shareable
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Member
 from peer.run.amendment import MAX_LR, MAX_ROUNDS, MIN_LR, Amendment
@@ -201,7 +201,7 @@ def _choose_addresses(home: Home, configured: Sequence[str], connected: Sequence
             "These links contain only this machine's address. To make them work while it is offline, add --bootstrap, "
             "or repeat this command when other peers are connected."
         )
-    addresses = list(dict.fromkeys([*configured[:1], *own, *configured[1:], *others]))[:MAX_BOOTSTRAPS]
+    addresses = list(dict.fromkeys([*select_first_node(configured), *own, *configured[1:], *others]))[:MAX_BOOTSTRAPS]
     click.echo(f"Each new link {describe_scope(addresses)}.")
     return addresses
 
@@ -215,11 +215,9 @@ def appoint(address: str, start_over: bool, **flags: Any) -> None:
 
     An auxiliary peer averages with all members over a fast connection, which speeds up a run whose members have slow
     uplinks. It also becomes the run's bootstrap node and relay. HOST is the server's public name or IP address. The
-    server must accept connections on PORT (default: 7700) and the port after it. To dismiss it, use `peer run block`.
+    server must accept connections on PORT (default: 7700). To dismiss it, use `peer run block`.
     """
     host, port = parse_announce(address)
-    if port == MAX_PORT:
-        raise ConfigError(f"port {port} is too high because the next port is also used; choose a lower port")
     from peer.run import invitations
 
     lines: list[str] = []

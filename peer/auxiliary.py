@@ -98,7 +98,7 @@ async def listen(link: JoinLink, config: SwarmConfig, home: Home) -> AsyncIterat
         config.endpoint,
         port=config.port or address.port,
         announce=format_address(address.host, address.port),
-        dht_first=True,
+        is_public=True,
         lan=False,
         port_mapping=False,
         secret=link.secret,
@@ -106,7 +106,7 @@ async def listen(link: JoinLink, config: SwarmConfig, home: Home) -> AsyncIterat
     with home.lock(link.run_id, identity.peer_id):
         network = InternetNetwork(identity, home.path, endpoint, config.rate_limits)
         await network.start(refuse_stream)
-        logger.info(f"members must be able to reach TCP ports {address.port} and {address.port + 1} of {address.host}")
+        logger.info(f"members must be able to reach TCP port {address.port} of {address.host}")
         try:
             yield network
         finally:

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from peer.errors import ConfigError, Unreachable
+from peer.errors import ConfigError
 from peer.lm.models import hub_client
-from peer.net import dht, relay
-from peer.net.nat_traversal import TcpPipe
+from peer.net import pipes
+from peer.net.pipes import TcpPipe
 from peer.system import files, subprocesses
 
 
@@ -48,16 +48,10 @@ def test_unresponsive_hub_is_a_network_error(monkeypatch: pytest.MonkeyPatch) ->
 
 
 async def test_a_relayed_connection_ends_if_one_side_never_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(relay, "IDLE_TIMEOUT_S", 0.05)
-    monkeypatch.setattr("peer.net.nat_traversal.LINGER_S", 0.05)
+    monkeypatch.setattr(pipes, "IDLE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("peer.net.pipes.LINGER_S", 0.05)
     sockets = (*socket.socketpair(), *socket.socketpair())
     sender, first, second, deaf = [TcpPipe(*await asyncio.open_connection(sock=each)) for each in sockets]
     sending = asyncio.create_task(sender.write(bytes(8 << 20)))
-    await relay.splice(first, second)
+    await pipes.splice(first, second)
     await asyncio.gather(sending, sender.close(), deaf.close(), return_exceptions=True)
-
-
-async def test_a_dht_node_that_starts_too_slowly_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dht, "STARTUP_TIMEOUT_S", 0.001)
-    with pytest.raises(Unreachable, match="on this machine"):
-        await dht.Dht(tmp_path).start()

@@ -6,7 +6,7 @@ An address includes the public key of the peer or node that it refers to. There 
   records omit the key.
 - A relayed address has the form "KEY@host:port/RELAY KEY". The peer is only reachable through the relay at host:port.
 - The address of a DHT node is a multiaddr such as /ip4/203.0.113.5/tcp/7700/p2p/12D3KooW…
-  (https://multiformats.io/multiaddr).
+  (https://multiformats.io/multiaddr). It is another notation of the peer address, which links and options use.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
+
+import base58
 
 from peer.errors import ConfigError, Unreachable
 
@@ -30,13 +32,15 @@ _LOCAL_NETWORKS = [
 ]
 MAX_PORT = 65535
 BOOTSTRAP_PORT = 7700
-"""Default port of the DHT node on a public server. Its gRPC server uses the next one."""
+"""Default port of a public server."""
 
 _LABEL = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 _NAME = re.compile(rf"{_LABEL}(?:\.{_LABEL})*\.?", re.ASCII)
 _BASE58 = "[1-9A-HJ-NP-Za-km-z]"
 _PUBLIC_KEY = re.compile("[0-9a-f]{64}")
-_KEY = re.compile(rf"12D3KooW{_BASE58}{{44}}|Qm{_BASE58}{{44}}")
+_KEY = re.compile(rf"12D3KooW{_BASE58}{{44}}")
+KEY_PREFIX = bytes.fromhex("002408011220")
+"""What precedes an Ed25519 public key in a multiaddr: the headers of an identity multihash and of a libp2p key."""
 
 
 class InvalidAddress(Unreachable, ValueError):
@@ -49,7 +53,7 @@ class Multiaddr:
 
     Attributes:
         kind: Host type: "ip4", "ip6", "dns", "dns4" or "dns6".
-        key: Hash of the node's public key.
+        key: The node's public key, as returned by `format_key`.
     """
 
     kind: str
@@ -62,8 +66,34 @@ class Multiaddr:
         """The host and port part of the multiaddr, without the key."""
         return f"/{self.kind}/{self.host}/tcp/{self.port}"
 
+    @property
+    def public_key(self) -> bytes:
+        """The key with which the node authenticates."""
+        return parse_key(self.key)
+
+    @property
+    def peer(self) -> str:
+        """The same address in the form "KEY@host:port"."""
+        return with_key(self.public_key, format_address(self.host, self.port))
+
     def __str__(self) -> str:
         return f"{self.transport}/p2p/{self.key}"
+
+
+def format_key(public_key: bytes) -> str:
+    """Return a public key as it appears in a multiaddr."""
+    return base58.b58encode(KEY_PREFIX + public_key).decode()
+
+
+def parse_key(key: str) -> bytes:
+    """Return the public key with which a multiaddr ends."""
+    return base58.b58decode(key)[len(KEY_PREFIX) :]
+
+
+def format_multiaddr(address: str) -> str:
+    """Return the multiaddr for "KEY@host:port"."""
+    public_key, host, port = parse_peer(address)
+    return f"{format_transport(host, port)}/p2p/{format_key(public_key)}"
 
 
 def parse_multiaddr(text: str) -> Multiaddr:
@@ -197,6 +227,13 @@ def is_own_machine(host: str) -> bool:
 def is_routable(host: str) -> bool:
     """Return whether a host is publicly routable. Host names are assumed to be routable."""
     return ip_version(host) is None or not any(ip_address(host) in network for network in _LOCAL_NETWORKS)
+
+
+def may_point_to(source: str, host: str) -> bool:
+    """Return whether a node at the host `source` may send this peer to `host`, which must not be more private."""
+    if is_own_machine(source):
+        return True
+    return not is_own_machine(host) and (is_routable(host) or not is_routable(source))
 
 
 def _split(text: str) -> tuple[str | None, str | None]:

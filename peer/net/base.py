@@ -18,7 +18,7 @@ from peer.net.addresses import location_of
 from peer.net.dht_keys import SwarmSize
 from peer.net.ledbat import Bandwidth
 from peer.net.link_scope import describe_attempts
-from peer.net.proxy import describe_proxy
+from peer.net.obstacles import Obstacle
 from peer.net.records.member import Claims as Claims
 from peer.net.records.member import Member as Member
 from peer.net.wire.peer_pb2 import Abort, Message
@@ -60,22 +60,26 @@ class BootstrapFailure:
 
     Attributes:
         address: The configured multiaddr, which ends with the expected key.
-        found_key: The key of the node that answers at this address instead, or None if no node answers.
+        obstacle: What has ended the last attempt to connect.
     """
 
     address: str
-    found_key: str | None = None
+    obstacle: Obstacle = Obstacle.SILENCE
+
+    @property
+    def has_other_key(self) -> bool:
+        """Whether another node answers at this address."""
+        return self.obstacle is Obstacle.OTHER_KEY
 
     @property
     def detail(self) -> str:
         """A description of the problem and its remedy."""
-        if self.found_key is None:
-            advice = f"if this persists, ask for a new join link.{describe_proxy()}"
-            return f"bootstrap node {self.address} does not answer; {advice}"
+        if not self.has_other_key:
+            return f"bootstrap node {self.address} {self.obstacle.value}; if this persists, ask for a new join link."
         return (
-            f"bootstrap address {self.address} answers with another identity ({self.found_key}) and is not used, so "
+            f"bootstrap address {self.address} answers with another identity and is not used, so "
             "peers behind NAT may not find each other. Ask for a new join link or address, or ask the node's operator "
-            "to restore its identity.key."
+            "to restore its identity.key. If the link works from elsewhere, this network's firewall intercepts TLS."
         )
 
 
@@ -94,9 +98,9 @@ class StaleLink:
 
 def describe_isolation(network: Network) -> str:
     """Return the addresses that an isolated peer has tried, and what has to change."""
-    if impostors := [each.detail for each in network.bootstrap_failures if each.found_key]:
+    if impostors := [each.detail for each in network.bootstrap_failures if each.has_other_key]:
         return " ".join(impostors)
-    return f"{describe_attempts([each.address for each in network.bootstrap_failures])}.{describe_proxy()}"
+    return f"{describe_attempts({each.address: each.obstacle for each in network.bootstrap_failures})}."
 
 
 def describe_overload(network: Network) -> str:
@@ -274,7 +278,7 @@ class Network(Protocol):
         """Connect to the DHT and start accepting streams. If the network is running, only `serve` is replaced.
 
         Raises:
-            ConfigError: If a port is already in use.
+            ConfigError: If the port is already in use.
         """
 
     def set_access(self, access: Access) -> None:
@@ -386,4 +390,4 @@ class Network(Protocol):
         """
 
     async def close(self) -> None:
-        """Close all streams and terminate all child processes. This method is idempotent."""
+        """Close all streams and connections. This method is idempotent."""

@@ -13,10 +13,10 @@ from typing import TypeVar
 from peer.errors import ConfigError, Refusal
 from peer.net.base import Network, Stream, describe_isolation, refuse
 from peer.net.dht import KNOWN_FILE
-from peer.net.hivemind_node import PORTS_FILE
 from peer.net.identity import Identity
 from peer.net.limits import RateLimits
 from peer.net.network import Endpoint, InternetNetwork
+from peer.net.ports import PORT_FILE
 from peer.system.files import scratch_folder
 from peer.system.signals import run_until_signal
 
@@ -35,7 +35,7 @@ class ClientOptions(Endpoint):
             invitation-only runs.
         known_peers_file: File in which to save the addresses of discovered DHT nodes. An existing file is not
             overwritten.
-        ports_of: Home folder from which to load previously used ports if `port` is 0.
+        ports_of: Home folder from which to load the previously used port if `port` is 0.
         may_be_offline: Whether it is normal that no node answers, so that no warning is logged.
     """
 
@@ -78,7 +78,7 @@ async def connect(options: ClientOptions) -> AsyncIterator[Network]:
     with scratch_folder() as folder:
         if options.ports_of is not None:
             with suppress(OSError):
-                shutil.copyfile(options.ports_of / PORTS_FILE, folder / PORTS_FILE)
+                shutil.copyfile(options.ports_of / PORT_FILE, folder / PORT_FILE)
         network = InternetNetwork(identity, folder, options, options.limits)
         try:
             await network.start(refuse_stream)

@@ -10,9 +10,8 @@ Only a *server* stores values. A node that cannot be dialed is a *client*, becau
 A node also *checks in* with its bootstrap nodes, to read their time (`peer.net.dht_time`) and to leave its last record
 with them (`peer.net.records.archive`).
 
-The node recovers from failures automatically. If p2pd exits, it is restarted with the same key and port. Connections to
-unreachable bootstrap nodes are retried. The addresses of other nodes are saved, so that a swarm survives the loss of
-its bootstrap nodes.
+Connections to unreachable bootstrap nodes are retried. The addresses of other nodes are saved, so that a swarm survives
+the loss of its bootstrap nodes.
 
 Records are defined by SignedRecord and Record in proto/peer.proto. Any node can store another peer's record, but no
 node can modify it. All fields have size or range limits and are validated before use.
@@ -33,13 +32,16 @@ from pathlib import Path
 from google.protobuf.message import DecodeError
 
 from peer.errors import ConfigError, ProtocolError, Unreachable
-from peer.net.addresses import Multiaddr, location_of, parse_address, parse_multiaddr, with_key
+from peer.net.addresses import Multiaddr, format_key, location_of, parse_address, parse_multiaddr, with_key
 from peer.net.base import LONGEST_LIFE_S, BootstrapFailure, Claims, Member, cancel_tasks, find_responsive
 from peer.net.dht_keys import SwarmSize, key_of
 from peer.net.dht_time import TOLERANCE_S, DhtClock
-from peer.net.hivemind_node import RPC_TIMEOUT_S, STARTUP_TIMEOUT_S, HivemindNode
+from peer.net.dht_transport import DhtTransport
+from peer.net.hivemind_node import RPC_TIMEOUT_S, HivemindNode
 from peer.net.identity import Identity, peer_id_of, verify
 from peer.net.lookup import look_up
+from peer.net.obstacles import Obstacle
+from peer.net.pipes import Pipe
 from peer.net.records.archive import MAX_RECORDS_PER_RUN, RecordArchive
 from peer.net.records.liveness import LIFE_S, RETENTION_S
 from peer.net.records.summary import StateSummary
@@ -197,8 +199,7 @@ MAX_KNOWN = 32
 MERGE_PEERS = 2
 """Number of known nodes outside the routing table that are contacted periodically to repair network partitions."""
 
-JOIN_TIMEOUT_S = 5.0
-ANSWER_TIMEOUT_S = 15.0
+JOIN_TIMEOUT_S = 7.0
 READ_TIMEOUT_S = 8.0
 TICK_S = 1.0
 PING_S = 20.0
@@ -248,9 +249,9 @@ class Dht:
     """DHT node that publishes this peer's records and reads the records of other peers.
 
     Args:
-        home: Folder that contains the list of known nodes and the identity from which the node's key is derived.
+        home: Folder that contains the list of known nodes and the archive.
+        transport: Carries the node's calls. Its dialer is given the bootstrap nodes as gateways.
         bootstraps: Multiaddrs of other nodes.
-        announce: Host and port (0 for the node's own port) to advertise instead of this machine's addresses.
         retry_s: Initial delay between reconnection attempts, in seconds.
         clock: Source of DHT time.
         is_member: Returns whether a record belongs in the archive.
@@ -260,8 +261,8 @@ class Dht:
     def __init__(
         self,
         home: Path,
+        transport: DhtTransport,
         bootstraps: Sequence[str] = (),
-        announce: tuple[str, int] | None = None,
         retry_s: float = RETRY_S,
         clock: DhtClock | None = None,
         is_member: Callable[[Member], bool] = lambda _: True,
@@ -272,49 +273,40 @@ class Dht:
         self._archive = RecordArchive(self._is_retained)
         self._saved: list[bytes] = []
         self._archive_due_s: dict[str, float] = {}  # by run id
-        self._bootstrap_ids: dict[str, str] = {}  # by the node's key
-        self._reached: set[Multiaddr] = set()
         self._home = home
         self._configured = [parse_multiaddr(text) for text in bootstraps]
         self._auxiliaries: Sequence[Multiaddr] = ()
         self._dismissed: set[str] = set()
-        self._own_key = ""
-        self.port = 0
-        self._listen: str | None = None
+        self._transport = transport
+        self._own_key = format_key(transport.public_key)
         self._random = random.Random()
-        self._announce = announce
         self._retry_s = retry_s
         self._clock = clock or DhtClock()
         self._checked_s = self.now()
         self._node: HivemindNode | None = None
         self._tasks: list[asyncio.Task[None]] = []
-        self._earlier_bytes = 0
         self._sizes: defaultdict[str, SwarmSize] = defaultdict(SwarmSize)
         self._known: list[str] = []
         self._record_nodes: list[str] = []
-        self.multiaddrs: tuple[str, ...] = ()
+        transport.dialer.list_bootstraps = lambda: [each.peer for each in self._bootstraps]
+        transport.dialer.list_gateways = lambda: self.gateways
 
-    async def start(self, port: int = 0, listen: str | None = None) -> None:
-        """Listen on a TCP port (0 selects a free port) and spend up to a few seconds connecting to bootstrap nodes.
+    async def start(self) -> None:
+        """Begin to answer other nodes, and spend up to a few seconds connecting to bootstrap nodes."""
 
-        Raises:
-            ConfigError: If the port is in use or the key is corrupted.
-            Unreachable: If p2pd does not start.
-        """
-        self.port = port
-        self._listen = listen
-        identity = Identity.load(self._home)
-        self._key = identity.dht_key()
-        self._own_key = identity.dht_id
-        self._peer_id = identity.peer_id
+        def value_key(signed: bytes, expires_s: float) -> tuple[str, str] | None:
+            return dht_key(signed, expires_s, self.now())
+
         with contextlib.suppress(OSError, DecodeError):
             self._saved = list(CheckInResponse.FromString((self._home / ARCHIVE_FILE).read_bytes()).records)
         for record in filter(None, map(verified_record, self._saved)):
             self._archive.add(record)
         self._known = read_known(self._home / KNOWN_FILE)
-        await self._start_node()
-        self._tasks = [
-            start_service(self._watch()),
+        self._node = node = await HivemindNode.start(self._transport, value_key, self._clock, self._answer)
+        node.set_server(self.is_server)
+        await self._join(node, self._bootstraps)
+        self._tasks += [
+            start_service(self._watch(node)),
             start_service(self._watch_neighbors()),
             start_service(_repeat(CHECK_IN_S, self._sync_clock)),
             start_service(_repeat(ARCHIVE_S, self._save_archive)),
@@ -332,7 +324,14 @@ class Dht:
     @property
     def bootstraps(self) -> list[Multiaddr]:
         """The addresses of the bootstrap nodes, starting with those that have answered."""
-        return sorted(self._bootstraps, key=lambda each: each not in self._reached)
+        gateways = self.gateways
+        return sorted(self._bootstraps, key=lambda each: each.peer not in gateways)
+
+    @property
+    def gateways(self) -> list[str]:
+        """The "KEY@host:port" addresses at which bootstrap nodes are connected without the help of another one."""
+        found = map(self._transport.connection_to, dict.fromkeys(each.public_key for each in self._bootstraps))
+        return [each.address for each in found if each and not each.is_forwarded]
 
     @property
     def _bootstraps(self) -> list[Multiaddr]:
@@ -340,10 +339,18 @@ class Dht:
         others = [each for each in dict.fromkeys([*self._configured, *self._auxiliaries]) if each.key != self._own_key]
         return [each for each in others if each.key not in self._dismissed] or others
 
-    @property
-    def transferred_bytes(self) -> int:
-        """An estimate of the number of bytes that this node has sent and received."""
-        return self._earlier_bytes + (self._node.transferred_bytes if self._node else 0)
+    async def open_pipe(self, public_key: bytes, is_last_hop: bool) -> Pipe:
+        """Find a node by its key, and return a pipe to its server. See `Dialer.open_pipe`.
+
+        Raises:
+            Unreachable: If no node with this key answers.
+        """
+        if (node := self._node) is not None and len(public_key) == len(self._transport.public_key):
+            if not self._transport.addresses_of(public_key):
+                await node.find_neighbors(RPC_TIMEOUT_S, public_key)
+            if await node.ping(format_key(public_key)) and (connection := self._transport.connection_to(public_key)):
+                return await self._transport.dialer.open_pipe(connection, is_last_hop)
+        raise Unreachable("no such node is known")
 
     async def set_server(self, is_server: bool) -> None:
         """Begin or cease to store values for other nodes."""
@@ -355,17 +362,15 @@ class Dht:
     @property
     def bootstrap_failures(self) -> tuple[BootstrapFailure, ...]:
         """The bootstrap nodes that are missing from the routing table."""
-        node = self._node
-        if node is None:
-            return tuple(BootstrapFailure(str(each)) for each in self._bootstraps)
-        neighbors = node.neighbors
+        neighbors = self._node.neighbors if self._node else frozenset()
+        obstacles = self._transport.dialer.obstacles
         missing = [each for each in self._bootstraps if each.key not in neighbors]
-        return tuple(BootstrapFailure(str(each), node.wrong_keys.get(each)) for each in missing)
+        return tuple(BootstrapFailure(str(each), obstacles.get(each.peer, Obstacle.SILENCE)) for each in missing)
 
     @property
     def bootstrap_ids(self) -> Collection[str]:
-        """The peer ids of the bootstrap nodes that have answered."""
-        return list(self._bootstrap_ids.values())
+        """The peer ids of the bootstrap nodes."""
+        return list(dict.fromkeys(peer_id_of(each.public_key) for each in self._bootstraps))
 
     async def ping_bootstraps(self) -> bool:
         """Return whether a bootstrap node that is connected still answers."""
@@ -382,8 +387,8 @@ class Dht:
         """Return a run's valid records, as described in `Network.members`. A lookup that times out finds nothing."""
         read_keys = functools.partial(self._read, run_id)
         found = await look_up(read_keys, self._sizes[run_id], self._random, self.now, everyone, including)
-        # p2pd does not propagate addresses that it considers unreachable, such as some private addresses.
-        nodes = [record.node for record in found if record.addresses and record.node]
+        # These nodes may be in another partition, or have private addresses, which a public node does not pass on.
+        nodes = [record.node for record in found if record.is_dialed and record.node]
         nodes = self._random.sample(nodes, min(MAX_KNOWN // 4, len(nodes)))
         self._record_nodes = list(dict.fromkeys([*nodes, *self._record_nodes]))[: MAX_KNOWN // 2]
         return found
@@ -416,7 +421,7 @@ class Dht:
             self._tasks += [start_service(self.join(each)) for each in self._bootstraps if each not in before]
 
     async def close(self) -> None:
-        """Stop the node and its child process.
+        """Stop the node and its transport.
 
         This method is idempotent, takes at most a few seconds, and never raises.
         """
@@ -424,38 +429,14 @@ class Dht:
         await cancel_tasks(tasks)
         if self._node is not None:
             await self._save_archive()
-            await self._save_known(self._node)
-        await self._stop_node()
-
-    async def _stop_node(self) -> None:
-        self._earlier_bytes = self.transferred_bytes
-        node, self._node = self._node, None
-        if node is not None:
-            await node.stop()
-
-    async def _start_node(self) -> None:
-        def value_key(signed: bytes, expires_s: float) -> tuple[str, str] | None:
-            return dht_key(signed, expires_s, self.now())
-
-        try:
-            # This timeout is needed because hivemind's timeout covers only part of the startup sequence.
-            async with asyncio.timeout(STARTUP_TIMEOUT_S):
-                node = await HivemindNode.start(
-                    self._key, self.port, self._announce, value_key, self._clock, self._listen, self._answer
-                )
-        except TimeoutError:
-            raise Unreachable(f"p2pd did not start on this machine within {STARTUP_TIMEOUT_S:g} s; try again") from None
-        self.port = node.port
-        self.multiaddrs = node.multiaddrs
-        node.set_server(self.is_server)
-        self._node = node
-        await self._join(node, self._bootstraps)
+            self._save_known(self._node)
+        self._node = None
+        await self._transport.close()
 
     async def _join(self, node: HivemindNode, addresses: Sequence[Multiaddr]) -> None:
         """Connect to the given nodes, falling back to previously known nodes if the routing table remains empty."""
         missing = [address for address in addresses if address.key not in node.neighbors]
-        if reached := await _connect(node, missing):
-            self._reached |= reached.intersection(self._bootstraps)
+        if await _connect(node, missing):
             await self._sync_clock()
         elif not node.neighbors:
             await _connect(node, self._unconnected(node))
@@ -465,41 +446,24 @@ class Dht:
         remembered = [parse_multiaddr(text) for text in dict.fromkeys([*self._record_nodes, *self._known])]
         return [address for address in remembered if address.key not in {node.key, *node.neighbors, *self._dismissed}]
 
-    async def _watch(self) -> None:
-        """Monitor the node until cancelled, restarting it after a failure and restoring lost connections."""
+    async def _watch(self, node: HivemindNode) -> None:
+        """Restore lost connections until cancelled."""
         pause_s, tries = self._retry_s, 0
         while True:
-            node = self._node
-            if node is None or not await self._wait_and_check(node, pause_s):
-                await self._stop_node()
-                try:
-                    await self._start_node()
-                # An OSError is raised if, for example, there are too many open files.
-                except (ConfigError, Unreachable, OSError):
-                    await asyncio.sleep(pause_s)
-            else:
-                await self._join(node, self._bootstraps)
-                # Contact known nodes that are not connected, in order to recover from network partitions.
-                unconnected = self._unconnected(node)
-                await _connect(node, self._random.sample(unconnected, min(MERGE_PEERS, len(unconnected))))
-                await self._save_known(node)
+            for _ in range(math.ceil(pause_s / self._retry_s)):
+                await asyncio.sleep(self._retry_s)
+                if self.is_isolated:  # If there is a single server, one late answer is enough for that.
+                    break
+            await self._join(node, self._bootstraps)
+            # Contact known nodes that are not connected, in order to recover from network partitions.
+            unconnected = self._unconnected(node)
+            await _connect(node, self._random.sample(unconnected, min(MERGE_PEERS, len(unconnected))))
+            self._save_known(node)
             # Keep retrying while any bootstrap node is disconnected, because it may belong to a separate partition of
             # the swarm.
-            settled = self._node is not None and {each.key for each in self._bootstraps} <= self._node.neighbors
+            settled = {each.key for each in self._bootstraps} <= node.neighbors
             tries = 0 if settled else tries + 1
             pause_s = MAX_RETRY_S if settled else min(2 ** min(tries, 20) * self._retry_s, MAX_RETRY_S)
-
-    async def _wait_and_check(self, node: HivemindNode, pause_s: float) -> bool:
-        """Wait, and return whether the node still works.
-
-        An isolated node waits only briefly. If there is a single server, one late answer is enough to isolate it.
-        """
-        for _ in range(math.ceil(pause_s / self._retry_s)):
-            if await node.wait_for_exit(self._retry_s):
-                return False
-            if self.is_isolated:
-                break
-        return await node.neighbor_addresses(ANSWER_TIMEOUT_S) is not None
 
     async def _watch_neighbors(self) -> None:
         """Forget the neighbors that have vanished, and save the addresses of new ones, until cancelled."""
@@ -514,7 +478,7 @@ class Dht:
             if node.neighbors - seen and len(self._known) < MAX_KNOWN:
                 # Save new neighbors immediately, because the node through which they were discovered may disconnect at
                 # any time.
-                await self._save_known(node)
+                self._save_known(node)
             seen = node.neighbors
 
     async def publish(self, signed: bytes) -> bool:
@@ -559,13 +523,12 @@ class Dht:
         if (record := verified_record(request.record)) is not None:
             self._archive.add(record)
         records = [each.signed for each in self._archive.find(request.run_id)]
-        return CheckInResponse(peer_id=self._peer_id, time_s=self.now(), records=records)
+        return CheckInResponse(time_s=self.now(), records=records)
 
     async def _sync_clock(self) -> None:
         """Measure the offset to the first bootstrap node that answers."""
         began_s = runtime.uptime()
         responses = await self._check_in(CheckInRequest())
-        self._bootstrap_ids |= {key: each.peer_id for key, each in responses.items()}
         if responses and self._node is not None:
             self._clock.correct(next(iter(responses.values())).time_s, runtime.uptime() - began_s)
             self._check_clock(self._node)
@@ -586,9 +549,8 @@ class Dht:
                 await asyncio.to_thread(files.write_atomically, self._home / ARCHIVE_FILE, data)
                 self._saved = records
 
-    async def _save_known(self, node: HivemindNode) -> None:
-        fresh = [str(address) for address in await node.neighbor_addresses(1.0) or ()]
-        known = list(dict.fromkeys([*fresh, *self._record_nodes, *self._known]))[:MAX_KNOWN]
+    def _save_known(self, node: HivemindNode) -> None:
+        known = list(dict.fromkeys([*node.neighbor_addresses, *self._record_nodes, *self._known]))[:MAX_KNOWN]
         if known != self._known:
             self._known = known
             with contextlib.suppress(OSError):

@@ -40,8 +40,9 @@ from peer.net.identity import (
 )
 from peer.net.ledbat import MAX_FRAME_BYTES
 from peer.net.limits import RateLimits
+from peer.net.obstacles import DialError, Obstacle, recognize_obstacle
 from peer.net.wire.peer_pb2 import DESCRIPTOR, Message
-from peer.net.wire.peer_pb2_grpc import add_RelayServicer_to_server
+from peer.net.wire.peer_pb2_grpc import add_DhtServicer_to_server, add_RelayServicer_to_server
 
 SERVICE: str = DESCRIPTOR.services_by_name["Peer"].full_name
 METHOD = "Talk"
@@ -96,7 +97,6 @@ _CHANNEL_OPTIONS = [
     ("grpc.ssl_target_name_override", NAME),
     # Use a separate connection for each stream, so that a connection failure affects only one stream.
     ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
 ]
 _SMALL_WINDOW = [("grpc.http2.bdp_probe", 0)]
@@ -350,7 +350,7 @@ class GrpcTransport:
     def __init__(self, identity: Identity, limits: RateLimits | None = None) -> None:
         self.host = LOOPBACK
         self.port = 0
-        self._public_key = identity.public_key
+        self.public_key = identity.public_key
         self._certificate = issue_certificate(identity)
         self._limits = limits or RateLimits()
         self._options = _SMALL_WINDOW if self._limits.limits_download else []
@@ -359,7 +359,9 @@ class GrpcTransport:
         self._pool = _ConnectionPool()
         self._serving: set[asyncio.Task[None]] = set()
 
-    async def start(self, serve: Serve, port: int = 0, relay: Any = None, listen: str | None = None) -> None:
+    async def start(
+        self, serve: Serve, port: int = 0, relay: Any = None, listen: str | None = None, dht: Any = None
+    ) -> None:
         """Start the server.
 
         Args:
@@ -367,6 +369,7 @@ class GrpcTransport:
             port: TCP port to listen on. If 0, a free port is selected.
             relay: A RelayServicer to serve on the same port.
             listen: IP address to bind. If None, the server listens on all interfaces.
+            dht: A DhtServicer to serve on the same port.
 
         Raises:
             ConfigError: If the port is in use.
@@ -381,6 +384,8 @@ class GrpcTransport:
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, handlers),))
         if relay is not None:
             add_RelayServicer_to_server(relay, server)
+        if dht is not None:
+            add_DhtServicer_to_server(dht, server)
         try:
             self.port = server.add_secure_port(
                 format_address(listen or "::", port), server_credentials(self._certificate)
@@ -399,7 +404,7 @@ class GrpcTransport:
 
     def address(self, host: str = LOOPBACK, port: int | None = None) -> str:
         """Return this peer's address as "KEY@host:port", using the server's port if `port` is not given."""
-        return with_key(self._public_key, format_address(host, port or self.port))
+        return with_key(self.public_key, format_address(host, port or self.port))
 
     async def dial(self, address: str, timeout_s: float) -> OutboundStream:
         """Open a stream to "KEY@host:port", on an idle connection if there is one.
@@ -407,7 +412,7 @@ class GrpcTransport:
         Raises:
             Unreachable: If the peer does not respond or has the wrong key.
         """
-        return await self.reuse(address) or self._stream(await self.connect(address, timeout_s), address)
+        return await self.reuse(address) or self.open_stream(await self.connect(address, timeout_s), address)
 
     async def keep(self, name: str, channel: Any) -> None:
         """Keep a result of `connect` for `reuse`."""
@@ -416,22 +421,28 @@ class GrpcTransport:
     async def reuse(self, name: str) -> OutboundStream | None:
         """Open a stream on an idle connection, or return None if none has been kept under this name."""
         channel = await self._pool.take(name)
-        return None if channel is None else self._stream(channel, name)
+        return None if channel is None else self.open_stream(channel, name)
 
-    def _stream(self, channel: Any, name: str) -> OutboundStream:
+    def open_stream(self, channel: Any, name: str) -> OutboundStream:
+        """Open a stream on a result of `connect`, which is afterwards kept under the given name."""
         return OutboundStream(channel, self._outbound, self._limits, partial(self.keep, name))
 
-    async def connect(self, address: str, timeout_s: float) -> Any:
+    async def connect(self, address: str, timeout_s: float, proxy: str = "", dscp: int = 0) -> Any:
         """Return a gRPC channel to "KEY@host:port" on a dedicated connection.
 
+        `proxy` is the URL of an HTTP proxy to connect through, and `dscp` is the traffic class of the packets.
+
         Raises:
-            Unreachable: If the connection fails.
+            DialError: If the connection fails.
         """
         public_key, host, port = parse_peer(address)
         version, place = ip_version(host), format_address(host, port)
-        target = (f"ipv{version}:" if version else "dns:///") + place
+        target = (f"ipv{version}:" if version and not proxy else "dns:///") + place
+        route = [("grpc.http_proxy", proxy) if proxy else ("grpc.enable_http_proxy", 0), ("grpc.dscp", dscp)]
         channel: Any = grpc.aio.secure_channel(
-            target, client_credentials(self._certificate, public_key), options=_CHANNEL_OPTIONS + self._options
+            target,
+            client_credentials(self._certificate, public_key),
+            options=[*_CHANNEL_OPTIONS, *self._options, *route],
         )
         async with contextlib.AsyncExitStack() as undo:
             undo.push_async_callback(channel.close)
@@ -439,7 +450,7 @@ class GrpcTransport:
                 async with asyncio.timeout(timeout_s):
                     await _connect(channel, place)
             except TimeoutError:
-                raise Unreachable(f"{place} did not answer within {timeout_s:g} s") from None
+                raise DialError(place, Obstacle.SILENCE) from None
             undo.pop_all()
         return channel
 
@@ -505,18 +516,16 @@ async def _connect(channel: Any, place: str) -> None:
     state = channel.get_state(try_to_connect=True)
     while state is not grpc.ChannelConnectivity.READY:
         if state in (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN):
-            raise Unreachable(await _connection_error(channel, place))
+            raise DialError(place, await _find_obstacle(channel))
         await channel.wait_for_state_change(state)
         state = channel.get_state(try_to_connect=True)
 
 
-async def _connection_error(channel: Any, place: str) -> str:
+async def _find_obstacle(channel: Any) -> Obstacle:
     """Return the reason for a connection failure.
 
     This function makes a call on the failed channel, because gRPC reports the cause of a failure only in the status of
     a call.
     """
     details = await channel.stream_stream(f"/{SERVICE}/{METHOD}")().details() or ""
-    if "CERTIFICATE_VERIFY_FAILED" in details:
-        return f"key verification failed for {place}: the host has changed or the connection is intercepted"
-    return f"the service at {place} is not a peer" if "handshake" in details else f"{place} cannot be reached"
+    return recognize_obstacle(details)

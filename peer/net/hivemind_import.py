@@ -12,15 +12,12 @@ from __future__ import annotations
 
 import asyncio
 import builtins
-import functools
 import importlib
 import importlib.util
 import logging
 import sys
 from collections.abc import Sequence
-from contextlib import nullcontext
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
@@ -74,45 +71,11 @@ class _Importer(SourceFileLoader):
                 super().exec_module(module)
                 # Use the shared DHT clock so that nodes with different system clocks can find each other.
                 namespace["get_dht_time"] = dht_time
-            case ".p2p.p2p_daemon":
-                super().exec_module(module)
-                namespace["asyncio"] = _asyncio_with_new_sessions()
-                # `importlib.resources.path` emits a warning in Python 3.11 and 3.12.
-                namespace["path"] = lambda package, name: nullcontext(Path(package.__path__[0], name))
-            case ".p2p.p2p_daemon_bindings.control":
-                super().exec_module(module)
-                namespace["asyncio"] = SimpleNamespace(**vars(asyncio) | {"Future": _PendingCall})
             case ".dht.traverse":
                 super().exec_module(module)
                 namespace["asyncio"] = _asyncio_with_disposable_tasks()
             case _:
                 super().exec_module(module)
-
-
-class _PendingCall(asyncio.Future[Any]):
-    """A future that ignores a response once its call has ended.
-
-    hivemind reads all of p2pd's messages in one task. If a response arrives in the same iteration of the event loop in
-    which its call is cancelled, an ordinary future would raise in that task, and the node would never hear again.
-    """
-
-    def set_result(self, result: Any, /) -> None:
-        if not self.done():
-            super().set_result(result)
-
-    def set_exception(self, exception: type | BaseException, /) -> None:
-        if not self.done():
-            super().set_exception(exception)
-
-
-def _asyncio_with_new_sessions() -> SimpleNamespace:
-    """Return a stand-in for `asyncio` whose child processes do not receive Ctrl-C.
-
-    p2pd has to outlive an interrupt, so that the peer can withdraw its record. hivemind has no option for that.
-    """
-    spawn = functools.partial(asyncio.create_subprocess_exec, start_new_session=True)
-    subprocess = SimpleNamespace(**vars(asyncio.subprocess) | {"create_subprocess_exec": spawn})
-    return SimpleNamespace(**vars(asyncio) | {"subprocess": subprocess})
 
 
 def _asyncio_with_disposable_tasks() -> SimpleNamespace:

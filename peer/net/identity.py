@@ -30,7 +30,6 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
-import base58
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -38,6 +37,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 
 from peer.errors import ConfigError, ProtocolError
+from peer.net.addresses import format_key
 from peer.system import files, runtime
 
 FILE_NAME = "identity.key"
@@ -101,16 +101,10 @@ class Identity:
         """Return the 64-byte signature of the payload."""
         return self._key.sign(payload)
 
-    def dht_key(self) -> bytes:
-        """Derive the private key of this peer's DHT node, serialized as a libp2p PrivateKey message."""
-        seed = hashlib.sha256(b"peerloom dht key\0" + self._key.private_bytes_raw()).digest()
-        return b"\x08\x01\x12\x40" + seed + Identity(seed).public_key  # type Ed25519, 64 bytes
-
     @property
     def dht_id(self) -> str:
-        """The libp2p peer id of this peer's DHT node, with which its multiaddr ends."""
-        public_key = b"\x08\x01\x12\x20" + self.dht_key()[-32:]
-        return base58.b58encode(bytes([0, len(public_key)]) + public_key).decode()  # an identity multihash
+        """The public key in the notation with which this peer's multiaddr ends."""
+        return format_key(self.public_key)
 
     def certify(self, builder: x509.CertificateBuilder) -> x509.Certificate:
         """Build a certificate and sign it with this identity's private key."""

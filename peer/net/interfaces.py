@@ -39,6 +39,15 @@ def local_hosts() -> dict[int, str]:
     return {version: host for version, target in ROUTE_PROBES.items() if (host := source_host(target))}
 
 
+def interface_hosts() -> list[str]:
+    """Return the IP addresses of all devices, except for link-local ones."""
+    found: list[str] = []
+    with suppress(OSError):
+        addresses = [each for device in psutil.net_if_addrs().values() for each in device]
+        found = [each.address for each in addresses if each.family in (socket.AF_INET, socket.AF_INET6)]
+    return [each for each in found if not ip_address(each).is_link_local]
+
+
 def vpn_hosts() -> list[str]:
     """Return this machine's private IPv4 addresses in VPNs such as Tailscale or WireGuard."""
     found = []

@@ -32,7 +32,7 @@ MAX_BOOTSTRAPS = 3
 MAX_CHARACTERS = 2000
 """Maximum length of a join link. The limit allows for three bootstrap addresses with the longest valid host names."""
 
-_VERSION = 3
+_VERSION = 4
 _CONTENT = re.compile(rb".(.{16})(?:\x00|\x01(.{32})|\x02(.{32})(.{16})|\x03(.{32})(.{16})(.{16}))([ -~]*)", re.DOTALL)
 """The version, the run id, the number of keys, the keys, and the addresses."""
 

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from ipaddress import ip_address
 
 from peer.net.addresses import format_address, ip_version, is_loopback, is_routable, parse_multiaddr
 from peer.net.interfaces import TAILSCALE, local_hosts, vpn_hosts
+from peer.net.obstacles import Obstacle
 from peer.system.wsl import MIRRORED_ADVICE, detect_wsl
 
 REMEDIES = (
-    "put all machines into a VPN such as Tailscale, rent a server (peer run appoint), or forward the TCP ports 7700 "
-    "and 7701 and restart with --port 7700 --announce PUBLIC-ADDRESS"
+    "put all machines into a VPN such as Tailscale, rent a server (peer run appoint), or forward the TCP port 7700 "
+    "and restart with --port 7700 --announce PUBLIC-ADDRESS"
 )
 
 
@@ -38,7 +39,16 @@ def scope_of(multiaddr: str) -> Scope:
 
 def shareable(own: Sequence[str]) -> list[str]:
     """Return those of a peer's multiaddrs that belong in a link: the ones in a VPN, and the preferred one."""
-    return [*(each for each in own[1:] if scope_of(each) is Scope.VPN), *own[:1]]
+    return [*(each for each in own[1:] if scope_of(each) is Scope.VPN), *select_first_node(own)]
+
+
+def select_first_node(multiaddrs: Sequence[str]) -> list[str]:
+    """Return the first multiaddr and, if it is public, the same node's public address in the other IP version."""
+    if not multiaddrs or scope_of(multiaddrs[0]) is not Scope.INTERNET:
+        return list(multiaddrs[:1])
+    first, *others = map(parse_multiaddr, multiaddrs)
+    twins = [each for each in others if each.key == first.key and {each.kind, first.kind} == {"ip4", "ip6"}]
+    return [multiaddrs[0], *(str(each) for each in twins if is_routable(each.host))][:2]
 
 
 def describe_scope(bootstraps: Sequence[str]) -> str:
@@ -55,8 +65,8 @@ def describe_scope(bootstraps: Sequence[str]) -> str:
     }[scope_of(best)]
 
 
-def describe_attempts(bootstraps: Sequence[str]) -> str:
-    """Tell the user of a link which addresses do not answer, and what has to change."""
+def describe_attempts(bootstraps: Mapping[str, Obstacle]) -> str:
+    """Tell the user of a link which addresses do not answer, on which side the obstacle is, and what has to change."""
     notes = {
         Scope.MACHINE: " (which works only on the machine that made the link)",
         Scope.LOCAL_NETWORK: " (a private address, which works only on its own network)",
@@ -65,10 +75,14 @@ def describe_attempts(bootstraps: Sequence[str]) -> str:
     }
     nodes = {each: parse_multiaddr(each) for each in bootstraps}
     tried = " or ".join(format_address(node.host, node.port) + notes[scope_of(each)] for each, node in nodes.items())
+    public = {each: node for each, node in nodes.items() if scope_of(each) is Scope.INTERNET}
+    causes = "".join(f"{node.host} {bootstraps[each].value}. " for each, node in public.items())
     advice = {
         Scope.VPN: "Check that this machine is in the same VPN, and that the organizer's peer is running",
-        Scope.INTERNET: "Check this machine's connection. The organizer has to keep that node running, with this TCP "
-        "port and the one next to it open, or send a newer link if its address has changed",
+        Scope.INTERNET: f"{causes}If `peer doctor LINK` connects from another network, the obstacle is on this "
+        "side: allow this one outbound TCP port, ask the organizer for a node on port 443, or join through a login "
+        "node (see `peer bootstrap --help`). Otherwise, the organizer has to keep that node running with its port "
+        "open, or send a newer link if its address has changed",
     }.get(
         max(map(scope_of, bootstraps), default=Scope.INTERNET),
         f"If you are on that network, check that the organizer's peer is running. If not, the organizer has to "

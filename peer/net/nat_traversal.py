@@ -23,7 +23,7 @@ import random
 import socket
 import struct
 from contextlib import AsyncExitStack, suppress
-from typing import Any, Literal
+from typing import Literal
 
 import grpc
 import grpc.aio
@@ -31,23 +31,20 @@ from cachetools import TTLCache
 
 from peer.errors import RelayBusy, Unreachable, printable
 from peer.net.addresses import (
-    LOOPBACK,
-    format_address,
     ip_version,
-    is_own_machine,
-    is_routable,
     location_of,
     parse_address,
     parse_peer,
     split_relay,
-    with_key,
 )
 from peer.net.base import cancel_tasks
+from peer.net.dialer import Dialer
 from peer.net.grpc_transport import GrpcTransport, OutboundStream
 from peer.net.identity import peer_id_of
 from peer.net.limits import REMEMBERED_PEERS
-from peer.net.relay import EOF, PACKET_BYTES, PIPE_ERRORS, TICKET_KEY, TOKEN_BYTES, Pipe, RelayServer, splice
-from peer.net.wire.peer_pb2 import DialBackRequest, DialBackResponse, Invitation, Packet, RegisterRequest
+from peer.net.pipes import PIPE_ERRORS, Pipe, TcpPipe, connect, open_socket, open_streams, shared_socket, splice
+from peer.net.relay import TOKEN_BYTES, RelayConnection, RelayServer
+from peer.net.wire.peer_pb2 import DialBackRequest, DialBackResponse, Invitation, RegisterRequest
 from peer.net.wire.peer_pb2_grpc import RelayStub
 
 Route = Literal["direct", "reversed", "punched", "relayed"]
@@ -55,9 +52,9 @@ Route = Literal["direct", "reversed", "punched", "relayed"]
 logger = logging.getLogger(__name__)
 
 ANSWER_TIMEOUT_S = 10.0
+PROBE_TIMEOUT_S = 4.0
 ROUTE_TIMEOUT_S = 30.0
 PUNCH_TIMEOUT_S = 2.5
-LINGER_S = 2.0
 CHOSEN = b"+"
 MAX_ATTEMPTS = 32
 """Maximum number of connections accepted per hole punching attempt.
@@ -75,162 +72,7 @@ MAX_ANSWERS = 128
 """Maximum number of connections that a peer has been invited to. Each inviting peer may keep idle ones for reuse."""
 
 
-class TcpPipe:
-    """A `peer.net.relay.Pipe` over a TCP connection."""
-
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader = reader
-        self._writer = writer
-
-    async def read(self) -> bytes:
-        """Return the next chunk of data, or an empty bytes object at EOF."""
-        return await self._reader.read(PACKET_BYTES)
-
-    async def write(self, data: bytes) -> None:
-        """Send bytes, waiting for space if the buffer is full."""
-        self._writer.write(data)
-        await self._writer.drain()
-
-    async def close(self) -> None:
-        """Flush buffered data for up to `LINGER_S` seconds, then close the connection. This method is idempotent."""
-        # Send EOF explicitly, because closing the socket does not notify the other side while a forked worker still has
-        # it open.
-        with suppress(OSError, RuntimeError):
-            self._writer.write_eof()
-        self._writer.close()
-        try:
-            async with asyncio.timeout(LINGER_S):
-                await self._writer.wait_closed()
-        except (OSError, TimeoutError):
-            self.abort()
-
-    def abort(self) -> None:
-        """Close the connection immediately."""
-        self._writer.transport.abort()
-
-
-class RelayConnection:
-    """A connection to a relay.
-
-    After `connect` is called, the connection acts as a `peer.net.relay.Pipe` to the other peer.
-
-    Args:
-        channel: gRPC channel to the relay.
-        host: The relay's host.
-        port: Local port of the connection.
-        metadata: The gRPC metadata of each call.
-
-    Attributes:
-        refusal: Why the relay forwards nothing, or an empty string. It is known once `connect` has returned.
-    """
-
-    def __init__(self, channel: Any, host: str, port: int, metadata: Any = None) -> None:
-        self._metadata = metadata
-        self.stub = RelayStub(channel)
-        self.refusal = ""
-        self._host = host
-        self.port = port
-        self._channel = channel
-        self._call: Any = None
-        self._reading: asyncio.Task[Any] | None = None
-
-    async def connect(self, token: bytes) -> str:
-        """Wait for a peer to present the same token, and return that peer's external address.
-
-        Raises:
-            Unreachable: If the other peer does not connect or the relay closes the connection.
-        """
-        self._call = self.stub.Connect(metadata=self._metadata)
-        try:
-            async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                await self._call.write(Packet(token=token))
-                first = await self._call.read()
-        except (*PIPE_ERRORS, TimeoutError) as error:
-            raise Unreachable("the other peer did not connect to the relay") from error
-        if first is EOF:
-            raise Unreachable(printable(await self._call.details() or "the relay closed the connection"))
-        self.refusal = printable(first.refusal)
-        return str(first.seen)
-
-    def check(self, address: str) -> None:
-        """Validate an address that the relay has supplied.
-
-        Raises:
-            Unreachable: If the address is malformed, if a remote relay supplied a loopback or unspecified address, or
-                if a public relay supplied an address on a local network.
-        """
-        host, _ = parse_address(location_of(address))
-        is_in_lan = is_routable(self._host) and not is_routable(host)
-        if ip_version(host) is None or is_in_lan or (is_own_machine(host) and not is_own_machine(self._host)):
-            raise Unreachable(f"the relay sent the address {host}, which is not a public IP address")
-
-    async def has_data(self) -> bool:
-        """Wait for data from the other peer. Return False if the connection is closed before any data arrives."""
-        self._reading = self._reading or asyncio.create_task(self._call.read())
-        await asyncio.wait({self._reading})
-        reading = self._reading
-        return not reading.cancelled() and reading.exception() is None and reading.result() is not EOF
-
-    async def read(self) -> bytes:
-        """Return the next chunk of data, or an empty bytes object at EOF."""
-        reading = self._reading or asyncio.create_task(self._call.read())
-        self._reading = None
-        packet = await reading
-        return b"" if packet is EOF else bytes(packet.payload)
-
-    async def write(self, data: bytes) -> None:
-        """Send bytes, waiting for space if the buffer is full."""
-        await self._call.write(Packet(payload=data))
-
-    async def close(self) -> None:
-        """Close the connection. This method is idempotent."""
-        await self._channel.close()
-        if self._reading is not None:
-            await asyncio.gather(self._reading, return_exceptions=True)
-
-
 # ------------------------------------------------------------------ hole punching
-
-
-def shared_socket(host: str, port: int = 0) -> socket.socket:
-    """Return a TCP socket for connecting to the given host.
-
-    The socket is bound to a local port that other sockets can share. If `port` is 0, a free port is selected.
-    """
-    found = socket.socket(socket.AF_INET6 if ip_version(host) == 6 else socket.AF_INET, socket.SOCK_STREAM)
-    found.setblocking(False)
-    found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-    found.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    found.bind(("", port))
-    return found
-
-
-async def connect(own: socket.socket, host: str, port: int, timeout_s: float) -> None:
-    """Connect a socket. On failure, close the socket and raise `Unreachable`."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            await asyncio.get_running_loop().sock_connect(own, (host, port))
-    except (OSError, TimeoutError) as error:
-        own.close()
-        raise Unreachable(f"{format_address(host, port)} cannot be reached") from error
-    except asyncio.CancelledError:
-        own.close()
-        raise
-
-
-async def open_streams(connected: socket.socket) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Return the reader and writer of a connected socket.
-
-    The socket is closed if the calling task is cancelled.
-    """
-    # This operation completes immediately. It is shielded because cancelling it would leak the socket.
-    opening = asyncio.ensure_future(asyncio.open_connection(sock=connected))
-    try:
-        return await asyncio.shield(opening)
-    except asyncio.CancelledError:
-        opening.add_done_callback(lambda opened: opened.result()[1].transport.abort())
-        raise
 
 
 class HolePunch:
@@ -322,8 +164,9 @@ class NatTraversal:
         own_addresses: The "KEY@host:port" addresses at which this peer can be dialed directly, if any.
     """
 
-    def __init__(self, transport: GrpcTransport, relay: RelayServer, ticket: bytes = b"") -> None:
-        self._metadata = ((TICKET_KEY, ticket),)
+    def __init__(self, transport: GrpcTransport, relay: RelayServer, dialer: Dialer) -> None:
+        self._dialer = dialer
+        self._metadata = dialer.metadata
         self.own_addresses: tuple[str, ...] = ()
         self._transport = transport
         self._relay = relay
@@ -343,7 +186,7 @@ class NatTraversal:
         """
         address, relay = split_relay(address)
         if relay is None:
-            return await self._transport.dial(address, timeout_s)
+            return await self._dial_server(address, timeout_s)
         public_key, *_ = parse_peer(address)
         try:
             async with asyncio.timeout(timeout_s):
@@ -361,16 +204,23 @@ class NatTraversal:
             raise Unreachable(f"no route to the peer was found within {timeout_s:g} s") from None
         return stream
 
-    async def dial_back(self, observer: str, port: int, dht_port: int = 0) -> DialBackResponse:
-        """Ask the peer at `observer` to test whether this peer is reachable on the given ports.
+    async def can_reach(self, relay: str) -> bool:
+        """Return whether a relay answers on any route."""
+        with suppress(Unreachable):
+            await (await self._dialer.connect([relay], PROBE_TIMEOUT_S)).channel.close()
+            return True
+        return False
+
+    async def dial_back(self, observer: str, port: int) -> DialBackResponse:
+        """Ask the peer at `observer` to test whether this peer is reachable on the given port.
 
         Raises:
             Unreachable: If the observer does not answer.
         """
-        channel = await self._transport.connect(observer, ANSWER_TIMEOUT_S)
+        channel = (await self._dialer.connect([observer], ANSWER_TIMEOUT_S)).channel
         try:
             answer: DialBackResponse = await RelayStub(channel).DialBack(
-                DialBackRequest(port=port, dht_port=dht_port), timeout=ANSWER_TIMEOUT_S, metadata=self._metadata
+                DialBackRequest(port=port), timeout=ANSWER_TIMEOUT_S, metadata=self._metadata
             )
             parse_address(answer.seen)
             return answer
@@ -401,8 +251,22 @@ class NatTraversal:
     async def close(self) -> None:
         """Close all forwarded connections and stop answering invitations."""
         await cancel_tasks(self._tasks)
+        await self._dialer.ports.close()
 
     # ------------------------------------------------------------------
+
+    async def _dial_server(self, address: str, timeout_s: float) -> OutboundStream:
+        """Open a stream to a peer that accepts connections, through a gateway if this peer cannot dial it."""
+        forwarded = f"{address}, forwarded"
+        if stream := await self._transport.reuse(address):
+            return stream
+        if self._dialer.is_blocked(address) and (stream := await self._transport.reuse(forwarded)):
+            stream.is_relayed = True
+            return stream
+        connection = await self._dialer.connect([address], timeout_s)
+        stream = self._transport.open_stream(connection.channel, forwarded if connection.is_forwarded else address)
+        stream.is_relayed = connection.is_forwarded
+        return stream
 
     async def _reuse(self, peer_id: str, relay: str) -> OutboundStream | None:
         for is_relayed in (False, True):
@@ -417,7 +281,7 @@ class NatTraversal:
         try:
             async with asyncio.timeout(ROUTE_TIMEOUT_S):
                 pipe, route = await self._reach(peer_id, relay)
-                channel = await self._transport.connect(self._forward(public_key, pipe), ANSWER_TIMEOUT_S)
+                channel = await self._transport.connect(self._dialer.ports.forward(public_key, pipe), ANSWER_TIMEOUT_S)
         except TimeoutError:
             return Unreachable(f"no route to the peer was found within {ROUTE_TIMEOUT_S:g} s")
         except OSError as error:
@@ -433,8 +297,10 @@ class NatTraversal:
         token = os.urandom(TOKEN_BYTES)
         if parse_peer(relay)[0] == parse_peer(self._transport.address())[0]:
             return await self._call_back(peer_id, token), "reversed"
-        connection = await self._open(relay)
         own, keep = self._own_address(relay), False
+        connection = await self._open(relay, may_punch=not own and peer_id not in self._relay_only)
+        if self._dialer.is_blocked(relay):  # The relay passes on only the address from which it sees this peer come.
+            own = ""
         arriving = self._relay.expect(token) if own else None
         try:
             invitation = Invitation(peer_id=peer_id, token=token, address=own)
@@ -444,10 +310,8 @@ class NatTraversal:
             if arriving is not None:
                 pipe = await arriving
                 await pipe.introduce("")
-                return pipe, "reversed"
-            seen = await connection.connect(token)
-            connection.check(seen)
-            if peer_id not in self._relay_only:
+                return pipe, "relayed" if pipe.request.is_forwarded else "reversed"
+            if seen := await connection.connect(token):
                 if (punched := await HolePunch(seen, connection.port, token, True).run()) is not None:
                     return punched, "punched"
                 self._relay_only[peer_id] = None
@@ -488,58 +352,24 @@ class NatTraversal:
         """Connect to the sender of an invitation, and forward the incoming traffic to this peer's server."""
         with suppress(Unreachable, OSError):
             async with self._answers, AsyncExitStack() as stack:
-                connection = await self._open(invitation.address or relay)
+                connection = await self._open(invitation.address or relay, may_punch=not invitation.address)
                 stack.push_async_callback(connection.close)
                 seen = await connection.connect(invitation.token)
-                is_reversed = invitation.address or not seen
-                pipe = connection if is_reversed else await _punched_or_relayed(connection, seen, invitation.token)
+                pipe = await _punched_or_relayed(connection, seen, invitation.token) if seen else connection
                 if pipe is not connection:
                     stack.push_async_callback(pipe.close)
                     await connection.close()
-                server = shared_socket(self._transport.host)
-                await connect(server, self._transport.host, self._transport.port, ANSWER_TIMEOUT_S)
+                server = await open_socket(self._transport.host, self._transport.port)
                 await splice(TcpPipe(*await open_streams(server)), pipe)
 
-    async def _open(self, relay: str) -> RelayConnection:
-        """Connect to a relay from a known local port.
+    async def _open(self, relay: str, may_punch: bool = False) -> RelayConnection:
+        """Connect to a relay, if possible and wanted from a local port from which a hole can be punched.
 
         Raises:
             Unreachable: If the connection fails.
         """
-        public_key, host, port = parse_peer(relay)
-        try:
-            own = shared_socket(host)
-        except OSError as error:  # for example, IPv6 is unavailable or there are too many open files
-            raise Unreachable(f"this machine cannot open a connection to {host}: {error.strerror}") from error
-        own_port = own.getsockname()[1]
-        await connect(own, host, port, ANSWER_TIMEOUT_S)
-        pipe = TcpPipe(*await open_streams(own))
-        channel = await self._transport.connect(self._forward(public_key, pipe), ANSWER_TIMEOUT_S)
-        return RelayConnection(channel, host, own_port, self._metadata)
-
-    def _forward(self, public_key: bytes, pipe: Pipe) -> str:
-        """Forward one connection from a loopback port to a pipe, and return the port's address."""
-        listener = socket.create_server((LOOPBACK, 0))
-        listener.setblocking(False)
-        # Nagle's algorithm would hold frames back for 40 ms, which their sender takes for a queue in its router.
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-
-        async def accept() -> None:
-            try:
-                with listener:
-                    async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                        connected, _ = await asyncio.get_running_loop().sock_accept(listener)
-                await splice(TcpPipe(*await open_streams(connected)), pipe)
-            except TimeoutError:
-                logger.debug("gRPC did not connect to a forwarded port")
-            finally:
-                await pipe.close()
-
-        task = asyncio.create_task(accept())
-        # A callback ensures that the listener is closed even if the task is cancelled before it starts.
-        task.add_done_callback(lambda _: listener.close())
-        self._track_task(task)
-        return with_key(public_key, format_address(LOOPBACK, listener.getsockname()[1]))
+        found = await self._dialer.connect([relay], ANSWER_TIMEOUT_S, shares_port=may_punch)
+        return RelayConnection(found.channel, parse_peer(relay)[1], found.port, self._metadata, found.is_forwarded)
 
     def _track_task(self, task: asyncio.Task[object]) -> None:
         self._tasks.add(task)
@@ -557,7 +387,6 @@ async def _punched_or_relayed(connection: RelayConnection, seen: str, token: byt
     The inviting peer closes the relayed pipe once hole punching succeeds, which may happen before the invited peer has
     detected the new connection.
     """
-    connection.check(seen)
     punching = asyncio.create_task(HolePunch(seen, connection.port, token, False).run())
     used = asyncio.create_task(connection.has_data())
     try:

@@ -14,9 +14,8 @@ from typing import ClassVar
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.net.addresses import (
     LOOPBACK,
-    MAX_PORT,
     Multiaddr,
-    format_transport,
+    format_multiaddr,
     ip_version,
     is_loopback,
     is_routable,
@@ -42,15 +41,17 @@ from peer.net.base import (
 )
 from peer.net.dht import Dht, sign_record, verified_record
 from peer.net.dht_keys import SwarmSize
+from peer.net.dht_transport import DhtTransport
+from peer.net.dialer import Dialer
 from peer.net.grpc_transport import GrpcTransport
-from peer.net.hivemind_node import load_ports, save_ports
 from peer.net.identity import FILE_NAME, Identity, peer_id_of
-from peer.net.interfaces import local_hosts, source_host, vpn_hosts
+from peer.net.interfaces import interface_hosts, local_hosts, source_host, vpn_hosts
 from peer.net.lan_discovery import Announcement, LanDiscovery, is_own_address, own_host
 from peer.net.ledbat import Bandwidth
 from peer.net.limits import LoadMonitor, RateLimits
 from peer.net.link_monitor import CHECK_S, LinkMonitor
 from peer.net.nat_traversal import NatTraversal
+from peer.net.ports import load_port, save_port
 from peer.net.reachability import ReachabilityMonitor
 from peer.net.relay import RelayServer
 from peer.net.tickets import has_ticket, make_ticket
@@ -82,17 +83,17 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Endpoint:
-    """Settings for a peer's listening ports and for peer discovery.
+    """Settings for a peer's listening port and for peer discovery.
 
     Attributes:
         bootstraps: Multiaddrs of DHT nodes.
-        port: Port of the gRPC server. The DHT uses `port + 1`. If 0, the peer reuses the ports from its previous
-            session when possible and otherwise selects free ports.
-        announce: HOST or HOST:PORT to advertise when a router forwards both ports to this machine.
-        dht_first: Whether this is a public server, whose DHT node uses `port` and whose gRPC server uses `port + 1`.
+        port: The TCP port for streams, the DHT and the relay. If 0, the peer reuses the port from its previous session
+            when possible and otherwise selects a free one.
+        announce: HOST or HOST:PORT to advertise when a router forwards a port to this machine.
+        is_public: Whether this is a public server, through which other peers join.
         lan: Whether to discover peers on the local network. This has no effect if all bootstrap nodes are on this
             machine.
-        listen: IP address to which both ports are bound. If None, the peer listens on all interfaces.
+        listen: IP address to which the port is bound. If None, the peer listens on all interfaces.
         port_mapping: Whether to request a port mapping (UPnP) if this peer cannot be dialed directly.
         secret: The secret of the run's join link. This node relays and archives records only for peers that have it. It
             is empty for a run without an organizer, and for a node that serves any run.
@@ -104,7 +105,7 @@ class Endpoint:
     _: KW_ONLY
     port: int = 0
     announce: str | None = None
-    dht_first: bool = False
+    is_public: bool = False
     lan: bool = False
     listen: str | None = None
     port_mapping: bool = True
@@ -125,7 +126,7 @@ class InternetNetwork:
     Args:
         identity: This peer's key.
         home: Folder for the DHT's files.
-        endpoint: Ports and discovery settings.
+        endpoint: Port and discovery settings.
         limits: Rate limits applied to the streams.
     """
 
@@ -139,29 +140,34 @@ class InternetNetwork:
         self._bootstraps = [parse_multiaddr(text) for text in bootstraps]
         self._listen = _check_listen(endpoint.listen)
         self._is_client = endpoint.is_client
-        self._ports = _two_ports(endpoint.port, endpoint.dht_first)
+        self._port = endpoint.port
         host, announced_port = parse_announce(announce) if announce else (LOOPBACK, None)
-        outside, dht_outside = _two_ports(announced_port or 0, endpoint.dht_first)
         self._host = host
         self._vpn_hosts: list[str] = []
-        self._announce = (host, outside or None) if announce else None
+        self._other_hosts: list[str] = []
+        self._announce = (host, announced_port) if announce else None
         self._limits = limits or RateLimits()
         self._transport = GrpcTransport(identity, limits=self._limits)
         self._uplink = Uplink(self._limits.max_upload)
         self._secret = endpoint.secret
         self._ticket = make_ticket(self._secret, self.peer_id)
-        self._is_public = endpoint.dht_first
-        self._dht_outside = dht_outside
+        self._is_public = endpoint.is_public
+        dialer = Dialer(self._transport, self._ticket)
+        # A client may share the identity of a running peer, and must not be taken for that peer's DHT node.
+        caller = GrpcTransport(Identity.generate()) if self._is_client else self._transport
+        self._dht_transport = DhtTransport(caller, dialer)
+        self._dht_transport.list_own_addresses = self._list_server_addresses
         self._dht = Dht(
             home,
+            self._dht_transport,
             bootstraps,
-            (host, dht_outside) if announce else None,
             is_member=self._is_member,
-            is_server=endpoint.dht_first or not bootstraps,
+            is_server=endpoint.is_public or not bootstraps,
         )
         self._relay = RelayServer(self._transport, self._limits.relay_bits_per_s(self._is_public), self._secret)
+        self._relay.open_pipe = self._dht.open_pipe
         self._known_relays: list[Member] = []
-        self._traversal = NatTraversal(self._transport, self._relay, self._ticket)
+        self._traversal = NatTraversal(self._transport, self._relay, dialer)
         self._monitor = ReachabilityMonitor(
             self._transport, self._traversal, self._relays, self._announce, endpoint.port_mapping, self._listen
         )
@@ -183,26 +189,25 @@ class InternetNetwork:
         """Start the gRPC server and the DHT node, or only replace `serve` if they are running.
 
         Raises:
-            ConfigError: If a port is already in use.
-            Unreachable: If p2pd does not start.
+            ConfigError: If the port is already in use.
         """
         self._serve = serve
         if self._tasks:
             return
         async with AsyncExitStack() as undo:
             undo.push_async_callback(self.close)
-            port, dht_port = self._ports if any(self._ports) else await asyncio.to_thread(load_ports, self._home)
-            await self._transport.start(self._accept, port, self._relay, self._listen)
+            port = self._port or await asyncio.to_thread(load_port, self._home)
+            await self._transport.start(self._accept, port, self._relay, self._listen, self._dht_transport)
             if self._announce is not None and not await _is_resolvable(self._host):
                 logger.warning(
                     "the announced name '%s' cannot be resolved from this machine, so other peers may be unable to "
                     "connect; check the spelling of --announce and the name's DNS record",
                     self._host,
                 )
-            await self._dht.start(dht_port, self._listen)
-            await asyncio.to_thread(save_ports, self._home, self._transport.port, self._dht.port)
+            await asyncio.to_thread(save_port, self._home, self._transport.port)
             await self._find_hosts()
-            self._monitor.dht_port = self._dht_outside or self._dht.port
+            await self._dht.start()
+            await self._find_hosts()  # It is now known which of the bootstrap addresses answer.
             self._tasks = [start_service(self._monitor.run(self._choose_dht_mode)), start_service(self._advertise())]
             if not self._is_client:
                 self._tasks.append(start_service(self._watch_link()))
@@ -252,26 +257,33 @@ class InternetNetwork:
     def transferred_bytes(self) -> int:
         """Number of bytes sent and received so far: on streams, for datasets, for other peers and by the DHT."""
         limits = self._limits
-        return limits.sent_bytes + limits.received_bytes + 2 * self.relayed_bytes + self._dht.transferred_bytes
+        return (
+            limits.sent_bytes + limits.received_bytes + 2 * self.relayed_bytes + self._dht_transport.transferred_bytes
+        )
 
     @property
     def addresses(self) -> tuple[str, ...]:
         """The peer's verified addresses, or its local, VPN or announced addresses if none has been verified yet."""
-        if self._monitor.addresses:
-            return self._monitor.addresses
+        if self._is_announced_entry:
+            return tuple(dict.fromkeys([*self._assumed_addresses, *self._monitor.addresses]))
+        return self._monitor.addresses or self._assumed_addresses
+
+    @property
+    def _assumed_addresses(self) -> tuple[str, ...]:
         port = self._announce[1] if self._announce else None
         return tuple(self._transport.address(host, port) for host in dict.fromkeys([self._host, *self._vpn_hosts]))
+
+    def _list_server_addresses(self) -> list[str]:
+        return [each for each in self.addresses if split_relay(each)[1] is None] if self._dht.is_server else []
 
     @property
     def bootstraps(self) -> tuple[str, ...]:
         """Multiaddrs of the DHT node, starting with the verified, announced or local address."""
-        if self._announce or not self._dht.multiaddrs:
-            return self._dht.multiaddrs
-        key = parse_multiaddr(self._dht.multiaddrs[0]).key
-        verified = () if is_loopback(self._host) else self._monitor.dht_hosts.values()
-        hosts = [*verified, self._host, *self._vpn_hosts]
-        preferred = [f"{format_transport(host, self._dht.port)}/p2p/{key}" for host in hosts]
-        return tuple(dict.fromkeys([*preferred, *self._dht.multiaddrs]))
+        if not self._transport.port:
+            return ()
+        verified = () if self._announce or is_loopback(self._host) else self._traversal.own_addresses
+        addresses = [*verified, *self._assumed_addresses, *map(self._transport.address, self._other_hosts)]
+        return tuple(map(format_multiaddr, dict.fromkeys(addresses)))
 
     @property
     def is_isolated(self) -> bool:
@@ -348,13 +360,15 @@ class InternetNetwork:
         return await self._dht.last_records(run_id)
 
     def _with_nearest_first(self, member: Member) -> Member:
-        """Put a member's VPN address first if this peer has joined through that VPN."""
-        if len(member.addresses) < 2 or self._host not in self._vpn_hosts:
+        """Put a member's addresses last if this machine has no route to them, or has joined through another VPN."""
+        if len(member.addresses) < 2:
             return member
 
         def is_elsewhere(address: str) -> bool:
             host = parse_peer(split_relay(address)[0])[1]
-            return ip_version(host) is None or source_host(host) != self._host
+            if self._host in self._vpn_hosts:
+                return ip_version(host) is None or source_host(host) != self._host
+            return ip_version(host) is not None and not source_host(host)
 
         return replace(member, addresses=tuple(sorted(member.addresses, key=is_elsewhere)))
 
@@ -406,11 +420,12 @@ class InternetNetwork:
         tasks, self._tasks = self._tasks, []
         await cancel_tasks(tasks)
         await self._monitor.close()
+        await self._dht.close()
         await self._traversal.close()
-        await asyncio.gather(self._transport.close(), self._dht.close())
+        await self._transport.close()
 
     def _lan_announcement(self, host: str) -> Announcement:
-        node = Multiaddr("ip4", host, self._dht.port, self._dht.multiaddrs[0].rpartition("/")[2])
+        node = Multiaddr("ip4", host, self._transport.port, self._identity.dht_id)
         return Announcement(self._transport.address(host), node)
 
     async def _find_hosts(self) -> None:
@@ -419,6 +434,7 @@ class InternetNetwork:
             found = self._listen or await _own_host(self._dht.bootstraps)
             self._host = self._host if is_loopback(found) and not self._listen else found  # It may be offline.
             self._vpn_hosts = [] if self._listen or is_loopback(self._host) else vpn_hosts()[:MAX_VPNS]
+            self._other_hosts = [] if self._listen else [*local_hosts().values(), *interface_hosts()]
 
     # ------------------------------------------------------------------ services for other peers
 
@@ -426,6 +442,14 @@ class InternetNetwork:
     def _is_entry(self) -> bool:
         """Whether other peers depend on this node, because it is a public server or has no bootstrap node itself."""
         return self._is_public or not self._dht.bootstraps
+
+    @property
+    def _is_announced_entry(self) -> bool:
+        """Whether the others have joined at the announced address, which then holds whatever a check finds.
+
+        A check dials the host from which a connection comes, and a pod's connections may leave from another one.
+        """
+        return self._announce is not None and not self._dht.bootstraps
 
     async def _watch_link(self) -> None:
         """Check the addresses through which newcomers enter: this node's own, or else those of its bootstrap nodes."""
@@ -444,7 +468,7 @@ class InternetNetwork:
 
     async def _choose_dht_mode(self) -> None:
         """Store records only if other nodes can read them. On a private network, nobody can check that."""
-        is_reachable = bool(self._monitor.dht_hosts) or not self._monitor.has_observers
+        is_reachable = bool(self._traversal.own_addresses) or not self._monitor.has_observers
         await self._dht.set_server(self._is_entry or (is_reachable and not (self._is_client or self._relay.is_paused)))
 
     async def _read_relays(self) -> None:
@@ -457,7 +481,14 @@ class InternetNetwork:
         relays = [each for each in self._known_relays if each.peer_id != self.peer_id]
         members = [each for each in relays if self._is_member(each)]
         bootstraps = [each for each in relays if each.peer_id in self._dht.bootstrap_ids]
-        return relay_addresses(rank_relays([*members, *bootstraps] or relays, self._dht.bootstrap_ids, self.peer_id))
+        ranked = rank_relays([*members, *bootstraps] or relays, self._dht.bootstrap_ids, self.peer_id)
+        return relay_addresses(list(map(self._with_linked_addresses, ranked)))
+
+    def _with_linked_addresses(self, relay: Member) -> Member:
+        """Add a relay's public addresses in the join link, because it may have verified only one IP version."""
+        nodes = [each for each in self._dht.bootstraps if peer_id_of(each.public_key) == relay.peer_id]
+        linked = [each.peer for each in nodes if ip_version(each.host) and is_routable(each.host)]
+        return replace(relay, addresses=(*relay.addresses, *linked))
 
     async def _advertise(self) -> None:
         """Advertise this peer as a relay for as long as it is directly reachable by other peers."""
@@ -467,7 +498,8 @@ class InternetNetwork:
             load.update(self.relayed_bytes, asyncio.get_running_loop().time())
             await self._find_hosts()
             route = self.reachability.route
-            assumed = route == "unknown" and is_routable(self._host) and self._dht.is_server
+            is_unchecked = route == "unknown" or self._is_announced_entry
+            assumed = is_unchecked and is_routable(self._host) and self._dht.is_server
             is_offered = self._relay.is_open and (self._is_entry or not self._relay.is_paused)
             if is_offered and (route in ("direct", "mapped") or assumed):
                 # Update the estimated number of relays, which determines the DHT key of this record.
@@ -497,12 +529,12 @@ def rank_relays(relays: Sequence[Member], bootstrap_ids: Collection[str], own_id
 
 def relay_addresses(relays: Sequence[Member]) -> list[str]:
     """Return one direct address per relay and IP version, so that each relay has one vote in a reachability check."""
-    found: dict[tuple[str, int | None], str] = {}
+    found: dict[tuple[str, int], str] = {}
     for relay in relays:
         for address in relay.addresses:
             if split_relay(address)[1] is None:
                 host, _ = parse_address(location_of(address))
-                found.setdefault((relay.peer_id, ip_version(host)), address)
+                found.setdefault((relay.peer_id, ip_version(host) or 4), address)
     return list(found.values())
 
 
@@ -517,15 +549,6 @@ def _check_listen(host: str | None) -> str | None:
     if not is_own_address(host):
         raise ConfigError(f"cannot listen on '{host}'; use an IP address of this machine, such as {LOOPBACK}")
     return host
-
-
-def _two_ports(port: int, dht_first: bool) -> tuple[int, int]:
-    """Return the consecutive ports of the gRPC server and the DHT, or zeros if no port is configured."""
-    if not port:
-        return 0, 0
-    if port >= MAX_PORT:
-        raise ConfigError(f"--port {port} is too high because the next port is also used; choose a lower port")
-    return (port + 1, port) if dht_first else (port, port + 1)
 
 
 async def _is_resolvable(host: str) -> bool:

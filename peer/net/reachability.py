@@ -5,8 +5,6 @@ For each IP version, the first working route is used:
 - "direct": Other peers connect to this peer's external address on either the listening port or the announced port.
 - "mapped": Other peers connect to a port that the router forwards to this peer through a UPnP port mapping.
 - "relayed": This peer registers with a few relays, which forward invitations to it (`peer.net.nat_traversal`).
-
-A direct route needs one open port. The DHT node has a second one, which only a node that stores records has to open.
 """
 
 from __future__ import annotations
@@ -26,7 +24,6 @@ from peer.net.base import Reachability, cancel_tasks, find_responsive, wait_for_
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.interfaces import local_hosts
 from peer.net.nat_traversal import NatTraversal
-from peer.net.relay import is_port_open
 from peer.system import runtime
 from peer.system.tasks import start_service
 
@@ -40,7 +37,7 @@ OBSERVERS = 3
 """Number of peers that are asked to dial this peer. The check ends after two successful attempts."""
 
 RELAYS = 2
-"""Number of simultaneous relay registrations per IP version."""
+"""Number of simultaneous relay registrations."""
 
 LEASE = timedelta(hours=1)
 GATEWAY_SEARCH_S, MAPPING_TIMEOUT_S = 3, 10.0
@@ -55,12 +52,10 @@ class Observation(NamedTuple):
     Attributes:
         host: This peer's external host, or an empty string if nobody has answered.
         refused: Why this peer cannot be dialed there, or an empty string if it can.
-        is_dht_reachable: Whether its DHT node can be dialed there too.
     """
 
     host: str
     refused: str = ""
-    is_dht_reachable: bool = False
 
 
 def describe_loopback(listen: str | None) -> str:
@@ -85,8 +80,6 @@ class ReachabilityMonitor:
     Attributes:
         reachability: The result of the latest reachability check.
         addresses: Verified addresses of this peer, in order of preference.
-        dht_port: The external port of this peer's DHT node. The caller sets it before `run`.
-        dht_hosts: For each IP version, the host at which that port has been reached.
         seen_host: The host from which another peer has last seen this one connect, whatever it announces.
         may_register: Whether to register with relays.
         has_observers: Whether the latest check has found any peer to ask. There are none on a private network.
@@ -103,8 +96,6 @@ class ReachabilityMonitor:
     ) -> None:
         self.reachability = Reachability("unknown", "no peer is available for the check yet")
         self.addresses: tuple[str, ...] = ()
-        self.dht_port = 0
-        self.dht_hosts: dict[int, str] = {}
         self.seen_host = ""
         self.has_observers = True
         self.may_register = True
@@ -155,23 +146,27 @@ class ReachabilityMonitor:
     async def _measure(self, hosts: dict[int, str]) -> None:
         """Find a route for each IP version that is available on this machine."""
         relays = list(dict.fromkeys([*await self._find_relays(), *self._registered]))
-        usable = {version: [each for each in relays if _version_of(each) == version] for version in hosts}
-        self.has_observers = any(usable.values())
-        self.dht_hosts = {version: host for version, host in self.dht_hosts.items() if usable.get(version)}
-        found = [await self._measure_with(await self._drop_vanished(each)) for each in usable.values() if each]
+        usable = [[each for each in relays if _version_of(each) == version] for version in hosts]
+        self.has_observers = bool(relays)
+        found: list[tuple[Reachability, list[str]]] = []
+        # Without a route of its own, this machine may still reach them through a gateway.
+        for group in filter(None, usable if any(usable) else [relays]):
+            # A relay serves both IP versions with one registration, and a second one would replace the first.
+            may_register = self.may_register and all(each.route != "relayed" for each, _ in found)
+            found.append(await self._measure_with(await self._drop_vanished(group), may_register))
         found.sort(key=lambda each: _ORDER.index(each[0].route))
         self.reachability = found[0][0] if found else Reachability("unknown", "no peer is available for the check yet")
-        self.addresses = tuple(address for _, addresses in found for address in addresses)
+        self.addresses = tuple(dict.fromkeys(address for _, addresses in found for address in addresses))
         self._traversal.own_addresses = tuple(address for address in self.addresses if "/" not in address)
 
     async def _drop_vanished(self, relays: Sequence[str]) -> Sequence[str]:
         """Return the first relays that accept connections, since a record outlives its relay."""
-        alive = await find_responsive(relays, lambda each: is_port_open(*parse_peer(each)[1:]), CANDIDATES)
+        alive = await find_responsive(relays, self._traversal.can_reach, CANDIDATES)
         if self.addresses and not alive:  # A saturated uplink must not cost this peer its verified addresses.
             return relays
         return [each for each in relays if each in alive or each in self._registered]
 
-    async def _measure_with(self, relays: Sequence[str]) -> tuple[Reachability, list[str]]:
+    async def _measure_with(self, relays: Sequence[str], may_register: bool) -> tuple[Reachability, list[str]]:
         """Determine how this peer can be reached over the IP version that the given relays use.
 
         Returns:
@@ -181,31 +176,24 @@ class ReachabilityMonitor:
         observers = self._random.sample(relays, min(OBSERVERS, len(relays)))
         refused = ""
         for port in (self._transport.port, announced) if self._mapped else (announced,):
-            host, refused, is_dht_reachable = await self._ask(observers, port)
+            host, refused = await self._ask(observers, port)
             if not host:
                 # The result is inconclusive because the relays may have just gone offline.
                 return Reachability("unknown", f"no relay is reachable: {refused}"), []
-            self.dht_hosts.pop(_version_of(relays[0]), None)
-            if is_dht_reachable:
-                self.dht_hosts[_version_of(relays[0])] = host
             if not refused:
                 address = self._transport.address(host, port)
                 if self._mapped and port == self._transport.port:
                     detail = f"this peer accepts inbound connections: the router forwards port {port} via UPnP"
                     return Reachability("mapped", detail), [address]
-                detail = "this peer accepts inbound connections"
-                if not is_dht_reachable:
-                    detail += f" on port {port}; others can join through it only if port {self.dht_port} is open too"
-                return Reachability("direct", detail), [address]
-        registered = await self._register(relays) if self.may_register else []
+                return Reachability("direct", "this peer accepts inbound connections"), [address]
+        registered = await self._register(relays) if may_register else []
         if not registered:
             detail = f"inbound connections fail ({self._obstacle or refused}), and no relay is available"
             return Reachability("none", detail), []
         key = self._transport.address().partition("@")[0]
         detail = (
             "a router or firewall blocks inbound connections, so other peers use hole punching or a relay. Forward TCP "
-            f"port {self._transport.port} for direct connections, and port {self.dht_port} too to let others join "
-            "through this peer"
+            f"port {self._transport.port} for direct connections"
         )
         if self._obstacle:
             detail = f"other peers use a relay, because {self._obstacle}"
@@ -241,12 +229,12 @@ class ReachabilityMonitor:
         return next((each for each in answers if each.refused), Observation("", silence))
 
     async def _observe(self, observer: str, port: int) -> Observation:
-        answer = await self._traversal.dial_back(observer, port, self.dht_port)
+        answer = await self._traversal.dial_back(observer, port)
         self.seen_host = parse_address(answer.seen)[0]
         host = self._announce[0] if self._announce else self.seen_host
         if not answer.reachable:
-            return Observation(host, printable(answer.detail) or "no reason given")
-        return Observation(host, "", answer.dht_reachable)
+            return Observation(host, f"{location_of(observer)} reports that {printable(answer.detail) or 'it fails'}")
+        return Observation(host)
 
     async def _map_port(self, host: str | None) -> bool:
         """Request or renew a port mapping, and return whether a new mapping was created."""

@@ -11,6 +11,9 @@ After receiving each other's external addresses, both peers try to connect witho
 A relay that is full or paused still introduces peers in this way, and tells them that it will forward nothing.
 The relayed traffic is a TLS connection between A and B, so the relay can neither read nor modify it. The relay
 therefore does not need to be trusted.
+
+A relay is also a gateway for peers that cannot dial out (`peer.net.dialer`). It is no open proxy, because `Forward`
+takes a key instead of an address, and leads only to a server that has just proved to own that key.
 """
 
 from __future__ import annotations
@@ -18,19 +21,19 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
-from typing import Any, Protocol
+from contextlib import suppress
+from typing import Any
 from urllib.parse import unquote
 
 import grpc
 import grpc.aio
 
-from peer.errors import Refusal, Unreachable
-from peer.net.addresses import format_address, parse_address, parse_peer
-from peer.net.base import cancel_tasks
+from peer.errors import Refusal, Unreachable, printable
+from peer.net.addresses import format_address, ip_version, location_of, may_point_to, parse_address, parse_peer
 from peer.net.grpc_transport import GrpcTransport, caller_key
 from peer.net.identity import peer_id_of
 from peer.net.limits import BURST_BYTES, TokenBucket
+from peer.net.pipes import IDLE_TIMEOUT_S, PIPE_ERRORS, Pipe, splice
 from peer.net.tickets import has_ticket
 from peer.net.wire.peer_pb2 import (
     DialBackRequest,
@@ -40,9 +43,7 @@ from peer.net.wire.peer_pb2 import (
     Packet,
     RegisterRequest,
 )
-
-PACKET_BYTES = 64 << 10
-"""Connections take turns by packets of at most this size, so that all of them progress on a busy relay."""
+from peer.net.wire.peer_pb2_grpc import RelayStub
 
 TOKEN_BYTES = 16
 
@@ -53,77 +54,142 @@ CONNECT_TIMEOUT_S = 10.0
 """Time, in seconds, to wait for the second peer to join a relayed connection."""
 
 DIAL_BACK_TIMEOUT_S = 3.0
-
-IDLE_TIMEOUT_S = 120.0
-"""Idle time, in seconds, after which a relayed connection is closed."""
+REACH_TIMEOUT_S = 6.0
+"""Time for reaching the target of `Forward`, after which its caller is still waiting to hear of the failure."""
 
 MAX_REGISTERED = 256
-MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER = 384, 48
+MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER = 384, 96
 """Maximum number of relayed connections: `MAX_CONNECTIONS` in total, and `MAX_CONNECTIONS_PER_PEER` per peer.
 
-A peer behind a symmetric NAT keeps one to each peer that it has recently talked to. Most of them are idle.
+A peer behind a symmetric NAT keeps one to each peer that it has recently talked to. Most of them are idle. A peer
+that cannot dial out keeps another one to each DHT node.
 """
 
-MAX_CALLS_PER_PEER = 64
+MAX_CALLS_PER_PEER = 128
 """Maximum number of concurrent calls per peer."""
 
 MAX_DIAL_BACKS, MAX_WAITING = 8, 256
 MAX_INVITATIONS_PER_PEER = 8
 """Maximum number of pending invitations per registered peer."""
 
-PIPE_ERRORS = (OSError, grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
-"""Exceptions raised by a broken `Pipe`."""
-
 EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]  # missing from the type stubs
 
 
-class Pipe(Protocol):
-    """A bidirectional byte stream. `read` and `write` raise one of `PIPE_ERRORS` if the connection fails."""
+class RelayConnection:
+    """A connection to a relay.
+
+    After `connect` or `forward` is called, the connection acts as a `peer.net.pipes.Pipe` to the other peer.
+
+    Args:
+        channel: gRPC channel to the relay.
+        host: The relay's host.
+        port: Local port of the connection, or 0 if no hole is to be punched from it.
+        metadata: The gRPC metadata of each call.
+        is_forwarded: Whether the channel passes through a gateway.
+
+    Attributes:
+        refusal: Why the relay forwards nothing, or an empty string. It is known once `connect` has returned.
+    """
+
+    def __init__(self, channel: Any, host: str, port: int, metadata: Any = None, is_forwarded: bool = False) -> None:
+        self._is_forwarded = is_forwarded
+        self._metadata = metadata
+        self.stub = RelayStub(channel)
+        self.refusal = ""
+        self._host = host
+        self.port = port
+        self._channel = channel
+        self._call: Any = None
+        self._reading: asyncio.Task[Any] | None = None
+
+    async def connect(self, token: bytes) -> str:
+        """Wait for a peer to present the same token, and return the address at which to punch a hole, if any.
+
+        Raises:
+            Unreachable: If the other peer does not connect or the relay closes the connection.
+        """
+        request = Packet(token=token, skip_punch=not self.port, is_forwarded=self._is_forwarded)
+        seen = await self._begin(self.stub.Connect, request, "the other peer did not connect to the relay")
+        with suppress(Unreachable):  # A relay behind a port mapping may see only private addresses.
+            self.check(seen)
+            return seen if self.port else ""
+        return ""
+
+    async def forward(self, public_key: bytes, is_last_hop: bool) -> None:
+        """Ask the relay to connect this peer to the server of a DHT node.
+
+        Raises:
+            Unreachable: If the relay cannot or will not.
+        """
+        request = Packet(target=public_key, is_forwarded=is_last_hop)
+        await self._begin(self.stub.Forward, request, f"the relay {self._host} did not forward the connection")
+        if self.refusal:
+            raise Unreachable(f"the relay {self._host} cannot help: {self.refusal}")
+
+    async def _begin(self, method: Any, request: Packet, failure: str) -> str:
+        self._call = method(metadata=self._metadata)
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                with suppress(asyncio.InvalidStateError):  # If the call has been refused, reading tells why.
+                    await self._call.write(request)
+                first = await self._call.read()
+        except grpc.aio.AioRpcError as error:
+            raise Unreachable(f"{failure} ({printable(error.details() or '')})") from error
+        except PIPE_ERRORS as error:
+            raise Unreachable(failure) from error
+        if first is EOF:
+            raise Unreachable(printable(await self._call.details() or "the relay closed the connection"))
+        self.refusal = printable(first.refusal)
+        return str(first.seen)
+
+    def check(self, address: str) -> None:
+        """Validate an address that the relay has supplied.
+
+        Raises:
+            Unreachable: If the address is malformed, if a remote relay supplied a loopback or unspecified address, or
+                if a public relay supplied an address on a local network.
+        """
+        host, _ = parse_address(location_of(address))
+        if ip_version(host) is None or not may_point_to(self._host, host):
+            raise Unreachable(f"the relay sent the address {host}, which is not a public IP address")
+
+    async def has_data(self) -> bool:
+        """Wait for data from the other peer. Return False if the connection is closed before any data arrives."""
+        self._reading = self._reading or asyncio.create_task(self._call.read())
+        await asyncio.wait({self._reading})
+        reading = self._reading
+        return not reading.cancelled() and reading.exception() is None and reading.result() is not EOF
 
     async def read(self) -> bytes:
         """Return the next chunk of data, or an empty bytes object at EOF."""
+        reading = self._reading or asyncio.create_task(self._call.read())
+        self._reading = None
+        packet = await reading
+        return b"" if packet is EOF else bytes(packet.payload)
 
     async def write(self, data: bytes) -> None:
-        """Send bytes, waiting while the buffer is full."""
+        """Send bytes, waiting for space if the buffer is full."""
+        await self._call.write(Packet(payload=data))
 
     async def close(self) -> None:
-        """Close the pipe in both directions. This method is idempotent."""
-
-
-async def splice(first: Pipe, second: Pipe, throttle: Callable[[int], Awaitable[None]] | None = None) -> None:
-    """Forward bytes between two pipes until one of them ends, then close both.
-
-    Before each chunk is forwarded, `throttle` is called with the chunk's size and awaited.
-    """
-
-    async def carry(source: Pipe, target: Pipe) -> None:
-        with suppress(*PIPE_ERRORS):
-            while data := await source.read():
-                if throttle is not None:
-                    await throttle(len(data))
-                async with asyncio.timeout(IDLE_TIMEOUT_S):  # avoid blocking forever if the target stops reading
-                    await target.write(data)
-
-    async with AsyncExitStack() as undo:
-        undo.push_async_callback(first.close)
-        undo.push_async_callback(second.close)
-        tasks = {asyncio.create_task(carry(first, second)), asyncio.create_task(carry(second, first))}
-        try:
-            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            await cancel_tasks(tasks)
+        """Close the connection. This method is idempotent."""
+        await self._channel.close()
+        if self._reading is not None:
+            await asyncio.gather(self._reading, return_exceptions=True)
 
 
 class IncomingPipe:
-    """The pipe to a peer that has called Connect.
+    """The pipe to a peer that has called Connect or Forward.
 
     Attributes:
         seen: The peer's address as observed by the relay.
+        request: The peer's first packet.
         closed: Future that is resolved when the pipe is closed. The future's result is the reason for the refusal, or
             an empty string if the connection was not refused.
     """
 
-    def __init__(self, context: Any, peer_id: str, seen: str) -> None:
+    def __init__(self, context: Any, peer_id: str, seen: str, request: Packet) -> None:
+        self.request = request
         self.peer_id = peer_id
         self.seen = seen
         self.closed: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -160,6 +226,8 @@ class RelayServer:
 
     Attributes:
         check_access: Returns a refusal if the run excludes a peer. Such a peer is treated as one without a ticket.
+        open_pipe: Returns a pipe to the DHT node with a public key, given whether this relay has to be the last hop. If
+            it is None, the relay is no gateway.
         is_paused: Whether the relay forwards nothing for the time being.
         relayed_bytes: Number of bytes forwarded so far. Each of them has been received and sent.
     """
@@ -167,6 +235,7 @@ class RelayServer:
     def __init__(self, transport: GrpcTransport, bits_per_s: float, secret: str = "") -> None:
         self._secret = secret
         self.check_access: Callable[[str], Refusal | None] = lambda _: None
+        self.open_pipe: Callable[[bytes, bool], Awaitable[Pipe]] | None = None
         self.bits_per_s = bits_per_s
         self.is_open = bits_per_s > 0
         self.is_paused = False
@@ -201,7 +270,7 @@ class RelayServer:
                 await (await self._transport.connect(address, DIAL_BACK_TIMEOUT_S)).close()
             except Unreachable as error:
                 return DialBackResponse(seen=seen, detail=str(error))
-            return DialBackResponse(seen=seen, reachable=True, dht_reachable=await is_port_open(host, request.dht_port))
+            return DialBackResponse(seen=seen, reachable=True)
 
     async def Register(self, request: RegisterRequest, context: Any) -> AsyncIterator[Invitation]:
         """Stream invitations to the caller. A new registration replaces the caller's previous registration."""
@@ -234,14 +303,10 @@ class RelayServer:
 
     async def Connect(self, _: object, context: Any) -> None:
         """Connect the caller to the peer that presents the same token."""
-        peer_id, token = peer_id_of(await self._caller(context)), b""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                first = await context.read()
-                token = b"" if first is EOF else first.token
+        own = await self._accept(context)
+        token = own.request.token
         if len(token) != TOKEN_BYTES:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the first packet does not contain a token")
-        own = IncomingPipe(context, peer_id, seen_address(context.peer()))
         expecting = self._expected.pop(token, None)
         if expecting is not None and not expecting.done():
             expecting.set_result(own)
@@ -251,6 +316,20 @@ class RelayServer:
             await self._wait_and_relay(own, token)
         if refused := await own.closed:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, refused)
+
+    async def Forward(self, _: object, context: Any) -> None:
+        """Connect the caller to the server of a DHT node, within the same limits as any relayed connection."""
+        own = await self._accept(context)
+        peers = own.peer_id, peer_id_of(own.request.target)
+        with suppress(*PIPE_ERRORS):
+            if (refusal := self._refusal(*peers)) or self.open_pipe is None:
+                await own.introduce("", refusal or "it is no gateway")
+                return
+            self._connected += Counter(peers)
+            try:
+                await self._forward(own, self.open_pipe(own.request.target, own.request.is_forwarded))
+            finally:
+                self._connected -= Counter(peers)
 
     # ------------------------------------------------------------------
 
@@ -271,6 +350,28 @@ class RelayServer:
         arriving.add_done_callback(lambda _: self._expected.pop(token, None))
         return arriving
 
+    async def _accept(self, context: Any) -> IncomingPipe:
+        """Return the pipe to an authorized caller. Its request is empty if it has sent none in time."""
+        peer_id = peer_id_of(await self._caller(context))
+        first = EOF
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                first = await context.read()
+        return IncomingPipe(context, peer_id, seen_address(context.peer()), Packet() if first is EOF else first)
+
+    async def _forward(self, own: IncomingPipe, opening: Awaitable[Pipe]) -> None:
+        try:
+            async with asyncio.timeout(REACH_TIMEOUT_S):
+                other = await opening
+        except (Unreachable, OSError):  # The details would tell the caller about this relay's network.
+            await own.introduce("", "it cannot reach that peer either, so the obstacle is on that peer's side")
+            return
+        try:
+            await own.introduce("")
+            await splice(own, other, lambda size_bytes: self._throttle(size_bytes, own.peer_id))
+        finally:
+            await other.close()
+
     async def _wait_and_relay(self, own: IncomingPipe, token: bytes) -> None:
         """Wait for the other peer, then relay traffic until either peer disconnects."""
         try:
@@ -283,8 +384,11 @@ class RelayServer:
         refusal = self._refusal(*peers)
         counted = Counter(() if refusal else peers)
         self._connected += counted
+        is_same_version = own.seen.startswith("[") == other.seen.startswith("[")
+        can_punch = is_same_version and not (own.request.skip_punch or other.request.skip_punch)
+        own_seen, other_seen = (own.seen, other.seen) if can_punch else ("", "")
         try:
-            await asyncio.gather(own.introduce(other.seen, refusal), other.introduce(own.seen, refusal))
+            await asyncio.gather(own.introduce(other_seen, refusal), other.introduce(own_seen, refusal))
             if not refusal:
                 await splice(own, other, lambda size_bytes: self._throttle(size_bytes, *peers))
             else:  # A router might forget the observed ports if the connections were closed during the hole punching.

@@ -38,8 +38,8 @@ class SwarmConfig:
         rounds: Number of rounds after which the peer leaves the swarm, even if the run has not finished.
         peers: Number of peers to wait for before training starts, overriding `Run.peers`. Once any peer starts
             training, the others also stop waiting.
-        port: TCP port on which to accept connections from other peers. The DHT uses ``port + 1``. If `port` is 0,
-            free ports are selected automatically.
+        port: TCP port on which to accept connections from other peers. If it is 0, a free port is
+            selected automatically.
         announce: Address that other peers connect to, given as HOST or HOST:PORT. By default, the address is detected
             automatically.
         listen: Local IP address to listen on. Defaults to all interfaces.

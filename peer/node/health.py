@@ -159,7 +159,7 @@ class HealthMonitor:
     def check_network(self) -> None:
         """Log changes in how this peer reaches its bootstrap nodes, and in how other peers reach it."""
         network = self._members.network
-        problem = " ".join(each.detail for each in network.bootstrap_failures if each.found_key)
+        problem = " ".join(each.detail for each in network.bootstrap_failures if each.has_other_key)
         self._set_alarm("bootstrap", problem, "no bootstrap address answers with another identity anymore")
         stale = network.stale_link
         problem = stale.detail if stale and (stale.concerns_members or self._is_organizer) else ""

@@ -38,7 +38,7 @@ from peer.membership.shards import choose_shard, resolve_conflict
 from peer.net.addresses import location_of
 from peer.net.base import Network, describe_isolation
 from peer.net.join_link import JoinLink
-from peer.net.link_scope import describe_scope, shareable
+from peer.net.link_scope import describe_scope, select_first_node, shareable
 from peer.net.records.liveness import is_fresh
 from peer.net.records.summary import Stage
 from peer.node.attendance import Wait
@@ -545,7 +545,7 @@ class Node:
         """The join link with the addresses of this peer and its bootstrap node, and with the secret if it is shared."""
         auxiliaries = self._access.auxiliary_addresses[:2]  # The second may replace a server that is gone.
         own = shareable(self.members.network.bootstraps)
-        link = self.run.link().via([*auxiliaries, *self.config.bootstrap[:1], *own])
+        link = self.run.link().via([*auxiliaries, *select_first_node(self.config.bootstrap), *own])
         return link if self._may_share_link else replace(link, secret="")
 
     async def open(self) -> None:

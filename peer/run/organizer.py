@@ -10,8 +10,8 @@ from dataclasses import replace
 from typing import TypeVar
 
 from peer.errors import ConfigError, suggest
-from peer.net.hivemind_node import prefer_ports
 from peer.net.identity import Identity
+from peer.net.ports import prefer_port
 from peer.net.tickets import PEER_ID
 from peer.run.access import MAX_BLOCKED, ORGANIZER, AccessList
 from peer.run.amendment import UNLIMITED_ROUNDS, Amendment, Decay, Rollback, next_version
@@ -72,7 +72,7 @@ def create_run(run: RunT, home: str | os.PathLike[str], invitation_only: bool = 
         sign_and_save(store, first, key)
     elif invitation_only:
         require_invitations(folder, run)
-    prefer_ports(folder.path, run.run_id)
+    prefer_port(folder.path, run.run_id)
     return run.sign(key, store.current.start_s or 0.0)
 
 

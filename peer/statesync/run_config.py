@@ -201,10 +201,7 @@ async def _ask_peers(
     require_compatible(found)
     if network.is_isolated:
         raise Unreachable(f"the swarm is unreachable: {describe_isolation(network)}")
-    raise Unreachable(
-        f"no peer of run {link.run_id} sent the run's {what} ({why}); try again when peers are online. The organizer's "
-        "node must accept connections on both of its TCP ports, the one in the link and the one next to it"
-    )
+    raise Unreachable(f"no peer of run {link.run_id} sent the run's {what} ({why}); try again when peers are online")
 
 
 async def _find_peers(network: Network, link: JoinLink) -> list[Member]:

@@ -14,8 +14,8 @@ from peer.cli.bootstrap import command
 from peer.cli.home import status_command
 from peer.errors import ConfigError, Unreachable
 from peer.net.client import ClientOptions, connect
-from peer.net.hivemind_node import PORTS_FILE
 from peer.net.identity import Identity
+from peer.net.ports import PORT_FILE
 from peer.run.access import AccessList
 from peer.run.amendment import Amendment
 from peer.run.amendment_store import AmendmentStore
@@ -30,7 +30,7 @@ async def test_the_node_refuses_new_keys_of_a_void_link_and_tells_them_why(proce
     home = processes.folder / "node"
     processes.start("node", "bootstrap", str(run.link()), "--port", "0", "--listen", "127.0.0.1", "--home", home)
     await asyncio.to_thread(processes.until, lambda: "relays only" in processes.log("node"))
-    relay = f"127.0.0.1:{(home / PORTS_FILE).read_text().split()[0]}/{Identity.load(home).public_key.hex()}"
+    relay = f"127.0.0.1:{(home / PORT_FILE).read_text().split()[0]}/{Identity.load(home).public_key.hex()}"
     behind_nat = replace(record(OTHER, host=relay), ticket=run.ticket(OTHER.peer_id))
     signed = AmendmentStore(run)
     signed.sign(Amendment(1, AccessList(is_invitation_only=True)), ME)

@@ -32,6 +32,7 @@ from peer.lm.manifest import Manifest
 from peer.net.base import BootstrapFailure, IncomingStream, Reachability
 from peer.net.identity import Identity
 from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.net.obstacles import Obstacle
 from peer.run.access import AccessList
 from peer.run.amendment import Amendment
 from peer.run.amendment_store import AmendmentStore
@@ -172,9 +173,9 @@ async def test_an_unreachable_dht_is_an_error(monkeypatch: pytest.MonkeyPatch) -
     [
         ([], "ok"),
         ([BootstrapFailure("first")], "ok"),
-        ([BootstrapFailure("remembered", "12D3Other")], "ok"),
+        ([BootstrapFailure("remembered", Obstacle.OTHER_KEY)], "ok"),
         ([BootstrapFailure("first"), BootstrapFailure("second")], "warning"),
-        ([BootstrapFailure("first", "12D3Other")], "warning"),
+        ([BootstrapFailure("first", Obstacle.OTHER_KEY)], "warning"),
     ],
 )
 def test_a_connected_dht_does_not_hide_failed_bootstrap_nodes(failures: list[BootstrapFailure], level: str) -> None:

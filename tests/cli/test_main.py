@@ -289,7 +289,9 @@ async def bootstrap(home: Path, *arguments: str) -> AsyncIterator[tuple[asyncio.
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
 async def test_a_bootstrap_node_prints_how_to_join_and_leaves_no_process(number: int, tmp_path: Path) -> None:
     async with bootstrap(tmp_path / "home", "--port", "0") as (process, output):
-        command = r"^  peer join --model gpt-125m --bootstrap /ip4/[\d.]+/tcp/\d+/p2p/12D3KooW\w{44}$"
+        command = (
+            r"^  peer join --model gpt-125m --bootstrap /ip4/[\d.]+/tcp/\d+/p2p/12D3KooW\w{44}( --bootstrap \S+)?$"
+        )
         assert re.search(command, output, re.MULTILINE)
         assert "libtorch" not in Path(f"/proc/{process.pid}/maps").read_text()
         below = children(process.pid)

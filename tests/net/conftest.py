@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from peer.net.dht import Dht
 from tests.net.discovery import StartNode
+from tests.net.lone_node import LoneNode
 
 
 @pytest.fixture
@@ -18,10 +18,10 @@ async def start(tmp_path: Path) -> AsyncIterator[StartNode]:
     """Start a node with `start("name", bootstraps=[...])`. Reusing a name reuses its home folder."""
     async with AsyncExitStack() as stack:
 
-        async def start(name: str, port: int = 0, **options: Any) -> Dht:
+        async def start(name: str, port: int = 0, **options: Any) -> LoneNode:
             home = tmp_path / name
             home.mkdir(exist_ok=True)
-            dht = Dht(home, **options)
+            dht = LoneNode(home, **options)
             await dht.start(port)
             stack.push_async_callback(dht.close)
             return dht

@@ -13,11 +13,12 @@ from peer.net.base import Member, Network
 from peer.net.dht import Dht, sign_record
 from peer.net.identity import Identity
 from peer.net.records.liveness import LIFE_S
+from tests.net.lone_node import LoneNode
 
 ME = Identity(bytes(range(32)))
 OTHER = Identity(bytes(32))
 
-StartNode = Callable[..., Awaitable[Dht]]
+StartNode = Callable[..., Awaitable[LoneNode]]
 
 
 def record(identity: Identity, life_s: float = 300.0, host: str = "203.0.113.5:7700") -> Member:
@@ -30,9 +31,9 @@ def record_of(network: Network, run_id: str = "run", life_s: float = 300.0, roun
     return Member(run_id, network.peer_id, network.addresses, round, 0, time.time() + life_s)
 
 
-def local(node: Dht | Network) -> list[str]:
+def local(node: LoneNode | Network) -> list[str]:
     """Return the node's multiaddrs on loopback."""
-    multiaddrs = node.multiaddrs if isinstance(node, Dht) else node.bootstraps
+    multiaddrs = [node.transport.multiaddr] if isinstance(node, LoneNode) else node.bootstraps
     return [text for text in multiaddrs if "/127.0.0.1/" in text]
 
 

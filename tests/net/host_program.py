@@ -66,7 +66,6 @@ async def run_peer(started: Barrier, stop: Event) -> None:
 
 
 def train() -> None:
-    nodes = psutil.Process().children()
     os.killpg(0, signal.SIGINT)
     data: Any = range(4)
     for _ in range(3):
@@ -74,7 +73,6 @@ def train() -> None:
             data, None, num_workers=1, timeout=S, multiprocessing_context="fork", worker_init_fn=collect_garbage
         )
         assert list(loader) == list(data)
-    assert [node.is_running() for node in nodes] == [True, True]
 
 
 def collect_garbage(_: int) -> None:

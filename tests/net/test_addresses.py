@@ -21,7 +21,6 @@ from peer.net.addresses import (
 )
 
 ED = "12D3KooWFif5sUGT1UfvoSmQbZVf82WbfYunwJkBNGcxBN8AKLde"
-RSA = "QmcgpsyWgH8Y8ajJz1Cu72KnS5uo2Aa2LpzU7kinSupNKC"
 HOSTS = st.ip_addresses().map(str) | st.sampled_from(["a", "a-1.example.org", "localhost"])
 
 
@@ -54,7 +53,6 @@ def test_a_peers_address_without_key_or_location_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        f"/ip4/203.0.113.5/tcp/7700/p2p/{RSA}",
         f"/dns4/a-b.example/tcp/7700/p2p/{ED}",
         f"/dns6/localhost/tcp/7700/p2p/{ED}",
     ],

@@ -91,14 +91,6 @@ async def test_a_reachable_peer_stores_records_unless_it_is_paused_or_only_a_cli
     await wait_until(lambda: neighbors(public) == {key(ann)})
 
 
-async def test_one_forwarded_port_is_enough_for_direct_exchanges(start: StartNetwork) -> None:
-    public, ann = await start(), await start()
-    ann._monitor.dht_port = 1
-    ann._monitor._relay_lost.set()  # Measure again.
-    await wait_until(lambda: not ann._dht.is_server and not neighbors(public))
-    assert ann.reachability.route == "direct" and "port 1 is open too" in ann.reachability.detail
-
-
 async def test_a_peer_that_has_dropped_the_only_server_reconnects(start: StartNetwork) -> None:
     public, ann = await start(), await start(announce=CLOSED)
     node = ann._dht._node

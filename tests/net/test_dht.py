@@ -1,27 +1,19 @@
-"""`peer.net.dht`: nodes find each other's records, despite invalid values, lost bootstraps and failing processes."""
+"""`peer.net.dht`: nodes find each other's records, despite invalid values, lost bootstraps and failing nodes."""
 
 from __future__ import annotations
 
 import asyncio
 import math
-import os
 import random
-import re
-import signal
-import socket
-import stat
-import subprocess
-import sys
 import time
-from contextlib import closing
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 
+from peer.errors import Unreachable
 from peer.net import dht as dht_module
 from peer.net import hivemind_node
 from peer.net.addresses import parse_multiaddr
@@ -31,37 +23,20 @@ from peer.net.dht_keys import KEYS_PER_READ, MAX_PER_KEY, key_of
 from peer.net.hivemind_import import import_hivemind
 from peer.net.hivemind_node import HivemindNode, limit_storage
 from peer.net.identity import Identity
+from peer.net.obstacles import Obstacle
 from peer.net.wire.peer_pb2 import CheckInRequest
 from tests.net.discovery import ME, OTHER, StartNode, find_each_other, local, record, wait_for_records, wait_until
-from tests.support.markdown import section
+from tests.net.lone_node import LoneNode
 
 
 def node_of(dht: Dht) -> HivemindNode:
-    """Return the node of a DHT whose p2pd is running."""
+    """Return the node of a DHT that is running."""
     assert dht._node is not None
     return dht._node
 
 
-def sockets_of(dht: Dht) -> list[Path]:
-    p2p = node_of(dht)._p2p
-    return [Path(p2p._daemon_listen_maddr["unix"]), Path(p2p._client_listen_maddr["unix"])]
-
-
 def count_neighbors(dht: Dht) -> int:
     return 0 if dht._node is None else len(dht._node.neighbors)
-
-
-def is_replaced(dht: Dht, pid: int) -> bool:
-    """Return whether p2pd has been restarted."""
-    return dht._node is not None and dht._node.pid != pid
-
-
-def is_running(pid: int) -> bool:
-    """Return whether a process exists and is not a zombie."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
-        return False
 
 
 async def reserve(start: StartNode, name: str) -> tuple[int, list[str]]:
@@ -89,30 +64,6 @@ def test_full_node_refuses_new_values_and_renews_existing_ones() -> None:
     assert storage.get("a").value.get("0").expiration_time == soon_s + 1
 
 
-async def test_only_this_user_can_control_p2pd(start: StartNode) -> None:
-    node = await start("a")
-    assert [stat.S_IMODE(path.parent.stat().st_mode) for path in sockets_of(node)] == [0o700, 0o700]
-
-
-async def test_p2pd_exposes_only_what_the_security_page_says(start: StartNode) -> None:
-    node = node_of(await start("a"))
-    sockets = psutil.Process(node.pid).net_connections()
-    assert {(each.type, each.laddr.port) for each in sockets} == {(socket.SOCK_STREAM, node.port)}
-
-    with socket.create_connection(("127.0.0.1", node.port), 60) as plain, plain.makefile("rb") as answers:
-        plain.sendall(b"\x13/multistream/1.0.0\n\x0b/tls/1.0.0\n\x07/noise\n")
-        assert [answers.readline()[1:] for _ in range(3)] == [b"/multistream/1.0.0\n", b"na\n", b"/noise\n"]
-
-    stranger = node_of(await start("b"))._p2p._client
-    await stranger.connect(node._p2p.peer_id, node._p2p._visible_maddrs)
-    _, reader, writer = await stranger.stream_open(node._p2p.peer_id, ["/ipfs/id/1.0.0"])
-    with closing(writer):
-        identify = await reader.read()
-    name = r"/(?:ipfs|libp2p|meshsub|floodsub)/[a-z0-9./]+|DHTProtocol\.\w+|peerloom\.\w+"
-    documented = re.findall(name, section("security.md", "The DHT daemon"))
-    assert set(re.findall(name, identify.decode("latin-1"), re.ASCII)) == set(documented)
-
-
 async def request_store(
     sender: Dht,
     receiver: Dht,
@@ -123,7 +74,7 @@ async def request_store(
     packed: bytes | None = None,
 ) -> bool:
     """Ask a node to store a value without local validation; return whether it did. `packed` is msgpack data."""
-    hivemind, _ = hivemind_node.load_hivemind()
+    hivemind = hivemind_node.load_hivemind()
     answer = await node_of(sender)._dht.protocol.call_store(
         node_of(receiver)._p2p.peer_id,
         [hivemind.DHTID.generate(key)],
@@ -162,7 +113,7 @@ async def test_a_node_stores_only_valid_records(start: StartNode) -> None:
 
 def put_into_storage(dht: Dht, member: Member, signed: bytes) -> None:
     """Insert a value under a member's key into a node's storage, bypassing validation."""
-    hivemind, _ = hivemind_node.load_hivemind()
+    hivemind = hivemind_node.load_hivemind()
     key, value = (
         hivemind.DHTID.generate(f"run/{key_of(member.peer_id, member.swarm_size)}"),
         hivemind.MSGPackSerializer.dumps(signed),
@@ -300,16 +251,16 @@ async def test_a_bootstrap_address_with_another_identity_is_reported_while_it_an
     port, addresses = await reserve(start, "a")
     other = await start("other", port=port)
     b = await start("b", bootstraps=addresses[:1], retry_s=0.1)
-    assert b.bootstrap_failures == (BootstrapFailure(addresses[0], parse_multiaddr(other.multiaddrs[0]).key),)
+    assert b.bootstrap_failures == (BootstrapFailure(addresses[0], Obstacle.OTHER_KEY),)
     await other.close()
-    await wait_until(lambda: b.bootstrap_failures == (BootstrapFailure(addresses[0]),))
+    await wait_until(lambda: b.bootstrap_failures == (BootstrapFailure(addresses[0], Obstacle.REFUSED),))
 
 
 async def test_a_dismissed_auxiliary_peer_is_no_longer_dialed_even_if_the_link_names_it(tmp_path: Path) -> None:
     public, linked, other = (
         parse_multiaddr(f"/ip4/127.0.0.1/tcp/1/p2p/{Identity.generate().dht_id}") for _ in range(3)
     )
-    node = Dht(tmp_path, [str(linked), str(public)])
+    node = LoneNode(tmp_path, [str(linked), str(public)])
     node.set_auxiliaries([linked, other], [])
     assert node.bootstraps == [linked, public, other]
     node.set_auxiliaries([], [linked, other])
@@ -397,50 +348,35 @@ async def test_a_node_is_found_through_a_record_that_names_it(start: StartNode) 
     await wait_for_records([b, apart], member)
 
 
-# ---------------------------------------------------------------- failing processes
+# ---------------------------------------------------------------- failing nodes
 
 
-async def test_a_killed_p2pd_is_replaced_by_one_with_the_same_address(start: StartNode) -> None:
+async def test_a_connection_outlives_a_call_that_is_cancelled(start: StartNode) -> None:
+    a, b = await start("a"), await start("b")
+    b.transport.add_address(parse_multiaddr(local(a)[0]).peer)
+    assert await node_of(b).check_in(node_of(a).key, CheckInRequest(), 0.0) is None
+    await wait_until(lambda: b.transport.connection_to(a.transport.public_key) is not None)
+
+
+@pytest.mark.parametrize(("method", "payload"), [("close", b""), ("DHTProtocol.rpc_store", b"\xff")])
+async def test_a_malformed_call_is_refused(start: StartNode, method: str, payload: bytes) -> None:
     a = await start("a")
     b = await start("b", bootstraps=local(a))
-    c = await start("c", bootstraps=local(a))
-    member = record(ME)
-    assert await b.publish(sign_record(member, ME))
-    await wait_for_records([c], member)
-    pid, addresses = node_of(b).pid, b.multiaddrs
-    os.kill(pid, signal.SIGKILL)
-    await wait_until(lambda: is_replaced(b, pid) and not b.is_isolated)
-    assert b.multiaddrs == addresses
-    renewed = replace(member, expires_s=member.expires_s + 1)
-    assert await b.publish(sign_record(renewed, ME))
-    await wait_for_records([a, b, c], renewed)
+    with pytest.raises(Unreachable):
+        await b.transport.call(a.transport.public_key, method, payload)
+    assert await find_each_other([a, b])
 
 
-async def test_an_answer_that_arrives_together_with_its_timeout_does_not_deafen_a_node(start: StartNode) -> None:
-    """After a process has been suspended or starved, its event loop sees both at once."""
-    other = await start("a")
-    node = node_of(await start("b", bootstraps=local(other)))
-    key = node_of(other).key
-    waiting = node._p2p._client.control._pending_calls
-    late = asyncio.create_task(node.check_in(key, CheckInRequest(), 60.0))
-    await asyncio.sleep(0)
-    call_id = next(reversed(waiting))
-    # The call has been cancelled, but its task has not yet had a turn to withdraw it.
-    waiting[call_id] = type(waiting[call_id])()
-    waiting[call_id].cancel()
-    for _ in range(2):  # The first answer may overtake the late one.
-        assert await node.check_in(key, CheckInRequest(), 10.0) is not None
-    await cancel_tasks([late])
-
-
-async def test_a_hung_p2pd_is_replaced(start: StartNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    a = await start("a", retry_s=0.1)
-    pid = node_of(a).pid
-    os.kill(pid, signal.SIGSTOP)
-    monkeypatch.setattr(dht_module, "ANSWER_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(hivemind_node, "STOP_TIMEOUT_S", 0.2)
-    await wait_until(lambda: is_replaced(a, pid))
-    assert not is_running(pid)
+async def test_a_node_cannot_replace_the_address_of_another_one(start: StartNode) -> None:
+    a = await start("a")
+    b, eve = await start("b", bootstraps=local(a)), await start("eve", bootstraps=local(a))
+    lies = [b.transport.server.address(port=port) for port in range(1, 9)]
+    eve.transport.list_own_addresses = lambda: lies
+    assert await node_of(eve).ping(node_of(a).key)
+    for lie in lies:  # as if they had come in a response
+        a.transport.add_address(lie)
+    assert a.transport.addresses_of(b.transport.public_key) == [b.transport.server.address()]
+    assert await node_of(a).ping(node_of(b).key)
 
 
 @pytest.mark.realtime
@@ -448,86 +384,19 @@ async def test_hung_neighbors_are_forgotten_and_not_advertised(
     start: StartNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("peer.net.dht.PING_S", 1.0)
-    monkeypatch.setattr(hivemind_node, "STOP_TIMEOUT_S", 0.2)
     first = await start("first")
     hung = [await start(f"hung{number}", bootstraps=local(first)) for number in range(3)]
     alive = await start("alive", bootstraps=local(first))
     for dht in hung:
-        os.kill(node_of(dht).pid, signal.SIGSTOP)
+        await cancel_tasks(dht._tasks)
+        dht.transport.answer = lambda *_: asyncio.Future()
     await wait_until(lambda: count_neighbors(first) == count_neighbors(alive) == 1)
     late = await start("late", bootstraps=local(first))
     assert count_neighbors(late) == 2
     await wait_until(lambda: find_each_other([first, alive, late]))
 
 
-@pytest.mark.parametrize("hung", [False, True])
-async def test_closing_leaves_no_process_and_no_socket(
-    start: StartNode, hung: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(hivemind_node, "STOP_TIMEOUT_S", 0.2)
+async def test_a_closed_node_publishes_nothing(start: StartNode) -> None:
     a = await start("a")
-    pid, sockets = node_of(a).pid, sockets_of(a)
-    assert sockets[0].exists()
-    if hung:
-        os.kill(pid, signal.SIGSTOP)
     await a.close()
-    assert not is_running(pid)
-    assert not sockets[0].parent.exists()
     assert not await a.publish(sign_record(record(ME), ME))
-
-
-async def test_node_starts_with_a_long_temporary_directory_path(
-    start: StartNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    folder = tmp_path / ("long" * 20)  # socket paths are limited to 107 bytes, or 103 on macOS
-    folder.mkdir()
-    monkeypatch.setattr("tempfile.tempdir", str(folder))
-    assert (await start("a")).multiaddrs
-
-
-async def test_a_cancelled_start_leaves_no_process(tmp_path: Path) -> None:
-    dht = Dht(tmp_path)
-    starting = asyncio.create_task(dht.start())
-    children: set[int] = set()
-
-    def has_started_p2pd() -> bool:
-        listed = Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()
-        children.update(int(child) for child in listed if "p2pd" in Path(f"/proc/{child}/cmdline").read_text())
-        return bool(children)
-
-    await wait_until(has_started_p2pd)
-    starting.cancel()
-    await asyncio.wait({starting})
-    assert starting.cancelled()
-    await dht.close()
-    await wait_until(lambda: not any(map(is_running, children)))
-
-
-DAEMON = """
-import asyncio, pathlib, sys
-from peer.net.dht import Dht
-
-async def main():
-    dht = Dht(pathlib.Path(sys.argv[1]))
-    await dht.start()
-    p2p = dht._node._p2p
-    print(dht._node.pid, p2p._daemon_listen_maddr["unix"], p2p._client_listen_maddr["unix"], flush=True)
-    await asyncio.Event().wait()
-
-asyncio.run(main())
-"""
-
-
-@pytest.mark.realtime
-@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM], ids=["kill", "term"])
-async def test_p2pd_exits_when_its_daemon_is_killed(tmp_path: Path, how: signal.Signals) -> None:
-    daemon = subprocess.Popen([sys.executable, "-c", DAEMON, tmp_path], stdout=subprocess.PIPE, text=True)
-    assert daemon.stdout is not None
-    with daemon, daemon.stdout:
-        pid, *sockets = (await asyncio.to_thread(daemon.stdout.readline)).split()
-        assert is_running(int(pid))
-        daemon.send_signal(how)
-        await asyncio.to_thread(daemon.wait)
-        await wait_until(lambda: not is_running(int(pid)))
-        for socket in sockets:  # a killed daemon cannot remove them
-            Path(socket).unlink(missing_ok=True)

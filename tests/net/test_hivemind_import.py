@@ -20,9 +20,9 @@ def run(code: str) -> str:
     return done.stdout
 
 
-def test_a_network_needs_no_torch_prints_nothing_and_shields_p2pd_from_interrupts() -> None:
+def test_a_network_needs_no_torch_prints_nothing_and_starts_no_process() -> None:
     code = """
-import asyncio, os, pathlib, psutil, sys, tempfile
+import asyncio, pathlib, psutil, sys, tempfile
 from peer.net.identity import Identity
 from peer.net.network import InternetNetwork
 
@@ -31,13 +31,13 @@ async def main():
         network = InternetNetwork(Identity.generate(), pathlib.Path(home))
         await network.start(None)
         print(len(network.bootstraps) > 0)
-        print([os.getsid(child.pid) == child.pid for child in psutil.Process().children()])
+        print(psutil.Process().children())
         await network.close()
 
 asyncio.run(main())
 print({"torch", "transformers", "numpy", "hivemind"} & set(sys.modules))
 """
-    assert run(code) == "True\n[True]\nset()\n"
+    assert run(code) == "True\n[]\nset()\n"
 
 
 @pytest.mark.slow

@@ -13,9 +13,8 @@ from peer.lm.daemon.config import Config
 from peer.net.join_link import MAX_BOOTSTRAPS, PREFIX, JoinLink
 
 KEY = "12D3KooWP9TBWwJ4zU7iGMT7ZwaFK8MoTgYqcCLtKdFumW6AfJ2Z"
-OLD_KEY = "QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N"
 NEAR = f"/ip4/203.0.113.5/tcp/7700/p2p/{KEY}"
-FAR = f"/dns/{'.'.join(['a' * 61] * 4)}/tcp/65535/p2p/{OLD_KEY}"
+FAR = f"/dns/{'.'.join(['a' * 61] * 4)}/tcp/65535/p2p/{KEY}"
 SIX = f"/ip6/2001:db8::5/tcp/1/p2p/{KEY}"
 RUN_ID, ORGANIZER = "00" + "5a" * 15, "c3" * 32
 SECRET, INVITATION = "00" * 15 + "20", "41" * 16

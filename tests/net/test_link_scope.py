@@ -6,6 +6,7 @@ import pytest
 
 from peer.net import link_scope
 from peer.net.link_scope import describe_attempts, describe_scope, shareable
+from peer.net.obstacles import Obstacle
 
 KEY = "12D3KooWFif5sUGT1UfvoSmQbZVf82WbfYunwJkBNGcxBN8AKLde"
 HOME, BRIDGE, TAILSCALE, WIREGUARD, PUBLIC, OWN = (
@@ -37,7 +38,7 @@ def test_the_maker_is_told_the_widest_scope(addresses: list[str], words: str) ->
 
 
 def test_the_user_is_told_each_address_and_what_has_to_change() -> None:
-    text = describe_attempts([HOME])
-    assert "192.168.1.10:7701 (a private address" in text and "ports 7700 and 7701" in text and "Tailscale" in text
-    text = describe_attempts([TAILSCALE, HOME])
+    text = describe_attempts({HOME: Obstacle.SILENCE})
+    assert "192.168.1.10:7701 (a private address" in text and "port 7700" in text and "Tailscale" in text
+    text = describe_attempts(dict.fromkeys([TAILSCALE, HOME], Obstacle.SILENCE))
     assert "100.101.1.2:7701" in text and "192.168.1.10:7701" in text and "in the same VPN" in text

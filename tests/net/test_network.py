@@ -6,7 +6,7 @@ import asyncio
 import shutil
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ from peer.net.dht import read_known
 from peer.net.identity import Identity
 from peer.net.limits import RateLimits
 from peer.net.network import Endpoint, InternetNetwork
+from peer.net.ports import find_free_port
 from tests.net.discovery import local, record_of
 from tests.net.streams import HELLO, S, end_at_once
 from tests.support.messages import collect_messages
@@ -33,8 +34,7 @@ def make(home: Path, limits: RateLimits | None = None, **options: Any) -> Intern
 
 
 @pytest.fixture
-async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StartNetwork]:
-    monkeypatch.setattr("peer.net.hivemind_node.PORT_TIMEOUT_S", 0.2)
+async def start(tmp_path: Path) -> AsyncIterator[StartNetwork]:
     async with AsyncExitStack() as stack:
 
         async def start(name: str, **options: Any) -> InternetNetwork:
@@ -44,16 +44,6 @@ async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
             return network
 
         yield start
-
-
-def find_free_ports() -> int:
-    """Return the first of two consecutive free ports."""
-    while True:
-        with socket.socket() as first, socket.socket() as second, suppress(OSError):
-            first.bind(("", 0))
-            port = int(first.getsockname()[1])
-            second.bind(("", port + 1))
-            return port
 
 
 # ---------------------------------------------------------------- announced addresses
@@ -72,16 +62,16 @@ async def test_the_announced_address_is_used(start: StartNetwork) -> None:
     assert any("'peer.invalid' cannot be resolved" in each for each in messages)
     assert [location_of(address) for address in a.addresses] == ["peer.invalid:7700"]
     [multiaddr] = a.bootstraps
-    assert multiaddr.startswith("/dns/peer.invalid/tcp/7701/p2p/12D3KooW")
+    assert multiaddr.startswith("/dns/peer.invalid/tcp/7700/p2p/12D3KooW")
 
 
-async def test_announced_host_uses_the_local_ports(start: StartNetwork) -> None:
-    port = find_free_ports()
+async def test_announced_host_uses_the_local_port(start: StartNetwork) -> None:
+    port = find_free_port()
     messages = collect_messages()
     a = await start("a", announce="2001:db8::5", port=port)
     assert not any("--announce" in each for each in messages)
     assert [location_of(address) for address in a.addresses] == [f"[2001:db8::5]:{port}"]
-    assert [text.split("/p2p/")[0] for text in a.bootstraps] == [f"/ip6/2001:db8::5/tcp/{port + 1}"]
+    assert [text.split("/p2p/")[0] for text in a.bootstraps] == [f"/ip6/2001:db8::5/tcp/{port}"]
 
 
 # ---------------------------------------------------------------- ports
@@ -97,34 +87,24 @@ async def test_a_restarted_peer_has_the_same_addresses(start: StartNetwork) -> N
 
 async def test_restarted_peer_replaces_a_port_that_is_now_in_use(start: StartNetwork) -> None:
     a = await start("a")
-    [address], bootstraps = a.addresses, a.bootstraps
+    [address] = a.addresses
     await a.close()
     with socket.socket() as taken:
         taken.bind(("", int(address.rpartition(":")[2])))
         taken.listen()
         a = await start("a")
     assert a.addresses != (address,)
-    assert a.bootstraps == bootstraps
 
 
-@pytest.mark.parametrize("offset", [0, 1], ids=["streams", "dht"])
-async def test_port_in_use_is_reported_and_the_other_is_released(tmp_path: Path, offset: int) -> None:
-    port = find_free_ports()
+async def test_port_in_use_is_reported(tmp_path: Path) -> None:
+    port = find_free_port()
     with socket.socket() as taken:
-        taken.bind(("", port + offset))
+        taken.bind(("", port))
         taken.listen()
         network = make(tmp_path, port=port)
-        with pytest.raises(ConfigError, match=rf"port {port + offset}\b.*--port"):
+        with pytest.raises(ConfigError, match=rf"port {port}\b.*--port"):
             await network.start(end_at_once)
     await network.close()
-    with socket.socket() as again:
-        again.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        again.bind(("", port))
-
-
-def test_highest_port_number_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="65535"):
-        make(tmp_path, port=65535)
 
 
 async def test_streams_are_rate_limited(start: StartNetwork) -> None:
@@ -198,13 +178,12 @@ async def test_a_relay_is_found_by_a_peer_that_has_just_joined(start: StartNetwo
             await asyncio.sleep(0.1)
 
 
-async def test_both_ports_are_bound_to_the_listening_address_only(start: StartNetwork) -> None:
-    port = find_free_ports()
+async def test_the_port_is_bound_to_the_listening_address_only(start: StartNetwork) -> None:
+    port = find_free_port()
     network = await start("a", listen="127.0.0.2", port=port)
     assert location_of(network.addresses[0]) == f"127.0.0.2:{port}"
-    for each in (port, port + 1):
-        socket.create_connection(("127.0.0.2", each)).close()
-        with pytest.raises(ConnectionRefusedError):
-            socket.create_connection(("127.0.0.1", each))
+    socket.create_connection(("127.0.0.2", port)).close()
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(("127.0.0.1", port))
     with pytest.raises(ConfigError):
         await start("b", listen="203.0.113.5")

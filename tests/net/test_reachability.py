@@ -22,7 +22,7 @@ class Observers:
     def __init__(self, answers: list[tuple[str, bool] | None]) -> None:
         self.answers = answers
 
-    async def dial_back(self, observer: str, port: int, dht_port: int) -> DialBackResponse:
+    async def dial_back(self, observer: str, port: int) -> DialBackResponse:
         if (answer := self.answers[int(observer)]) is None:
             raise Unreachable("did not connect back")
         seen, reachable = answer
@@ -49,7 +49,7 @@ async def test_no_single_observer_determines_the_dialable_address(
 ) -> None:
     traversal: Any = Observers(answers)
     monitor = ReachabilityMonitor(traversal, traversal, traversal, None)
-    found, refused, _ = await monitor._ask([str(number) for number in range(len(answers))], 7)
+    found, refused = await monitor._ask([str(number) for number in range(len(answers))], 7)
     assert (found, not refused) == (host, is_reachable)
     assert refused.isprintable()
     assert (refused == "did not connect back") == (not any(answers))
@@ -68,8 +68,7 @@ async def test_a_peer_that_listens_on_loopback_does_not_blame_its_router(listen:
 
     relay: Any = Relay()
     monitor = ReachabilityMonitor(GrpcTransport(Identity.generate()), relay, relay, None, listen=listen)
-    monitor.may_register = route == "relayed"
-    found, _ = await monitor._measure_with([f"{'a' * 64}@{LIE}:7"])
+    found, _ = await monitor._measure_with([f"{'a' * 64}@{LIE}:7"], may_register=route == "relayed")
     await monitor.close()
     assert found.route == route
     assert ("--listen" in found.detail) == bool(listen)

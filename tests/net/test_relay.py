@@ -14,12 +14,13 @@ import grpc.aio
 import pytest
 
 from peer.errors import Unreachable
-from peer.net import grpc_transport, nat_traversal, relay
+from peer.net import dialer, grpc_transport, nat_traversal, pipes, relay
 from peer.net.addresses import location_of, split_relay
+from peer.net.dialer import Dialer
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.identity import Identity
-from peer.net.nat_traversal import HolePunch, NatTraversal, RelayConnection
-from peer.net.relay import RelayServer, seen_address
+from peer.net.nat_traversal import HolePunch, NatTraversal
+from peer.net.relay import RelayConnection, RelayServer, seen_address
 from peer.net.tickets import make_ticket
 from peer.net.wire.peer_pb2 import Frame, Invitation, Message
 from peer.run.access import AccessList
@@ -46,7 +47,9 @@ async def node(bits_per_s: float = 1e10, secret: str = "") -> AsyncIterator[Node
     identity = Identity.generate()
     transport = GrpcTransport(identity)
     server = RelayServer(transport, bits_per_s, secret)
-    found = Node(transport, server, NatTraversal(transport, server, make_ticket(secret, identity.peer_id)))
+    found = Node(
+        transport, server, NatTraversal(transport, server, Dialer(transport, make_ticket(secret, identity.peer_id)))
+    )
     await transport.start(echo, relay=server)
     try:
         yield found
@@ -112,7 +115,7 @@ async def test_hole_punching_bypasses_the_relay(
 
 
 async def test_no_forwarding_socket_holds_small_writes_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    open_streams = nat_traversal.open_streams
+    open_streams = pipes.open_streams
     options = []
 
     async def inspect(connected: socket.socket) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
@@ -120,7 +123,8 @@ async def test_no_forwarding_socket_holds_small_writes_back(monkeypatch: pytest.
         options.append(connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY))
         return streams
 
-    monkeypatch.setattr(nat_traversal, "open_streams", inspect)
+    for module in (dialer, nat_traversal, pipes):
+        monkeypatch.setattr(module, "open_streams", inspect)
     await test_hole_punching_bypasses_the_relay(monkeypatch)
     assert options and all(options)
 
@@ -164,7 +168,7 @@ async def test_a_connection_is_reused(monkeypatch: pytest.MonkeyPatch, route: st
 
 async def test_connection_with_the_wrong_token_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nat_traversal, "PUNCH_TIMEOUT_S", 1.0)
-    first, second = nat_traversal.shared_socket("127.0.0.1"), nat_traversal.shared_socket("127.0.0.1")
+    first, second = pipes.shared_socket("127.0.0.1"), pipes.shared_socket("127.0.0.1")
     ports = first.getsockname()[1], second.getsockname()[1]
     sides = (
         HolePunch(f"127.0.0.1:{ports[1]}", ports[0], bytes(16), True),

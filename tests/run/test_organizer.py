@@ -13,7 +13,7 @@ import pytest
 from peer.errors import ConfigError
 from peer.monitoring.run_progress import present_round
 from peer.monitoring.status import Status, read_status
-from peer.net.hivemind_node import PORTS_FILE
+from peer.net.ports import PORT_FILE
 from peer.net.records.member import Member
 from peer.run.amendment import Amendment, next_version
 from peer.run.amendment_store import AmendmentStore
@@ -78,7 +78,7 @@ def test_a_restored_home_has_the_same_ports_and_cannot_erase_earlier_amendments(
     first, placeholder = (AmendmentStore(run, each.amendment(run.run_id)).current for each in (lost, restored))
     assert placeholder.version < first.version and placeholder.access == first.access
     assert placeholder.access.is_invitation_only == invitation_only
-    assert (restored.path / PORTS_FILE).read_text() == (lost.path / PORTS_FILE).read_text()
+    assert (restored.path / PORT_FILE).read_text() == (lost.path / PORT_FILE).read_text()
 
     assert draft_amendment(run, first, confirmed=False, start_over=False).version > first.version
     for confirmed in (False, True):  # A peer that has joined since the restore confirms the placeholder.

@@ -12,13 +12,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from peer.net.addresses import with_key
-from peer.net.dht import Dht, sign_record
+from peer.net.dht import sign_record
 from peer.net.identity import Identity
 from peer.net.interfaces import local_hosts
 from peer.net.join_link import JoinLink
 from peer.net.network import RELAY_LIFE_S, RELAYS
 from peer.net.records.liveness import LIFE_S, LONGEST_INTERVAL_S
 from peer.net.tickets import make_ticket
+from tests.net.lone_node import LoneNode
 
 
 async def main(folder: Path, count: int) -> None:
@@ -27,7 +28,7 @@ async def main(folder: Path, count: int) -> None:
     nodes = []
     for number in range(count):
         home = folder / f"crowd{number}"
-        nodes.append((Identity.load(home), node := Dht(home, link.bootstraps)))
+        nodes.append((Identity.load(home), node := LoneNode(home, link.bootstraps, local_hosts()[4])))
         await node.start()
     (folder / "crowd.ready").touch()
     while not ((folder / "crowd.go").exists() and (found := await node.members(link.run_id))):

@@ -14,7 +14,8 @@ class Line:
         latency_ms: One-way latency, added to that of the other host.
         loss: Fraction of the packets that are lost in each direction.
         queue_ms: Longest wait for bandwidth before a packet is dropped.
-        unshaped_port: TCP port whose packets, in either direction, are delayed but use no bandwidth.
+        unshaped_dscp: The packets of a TCP connection that is opened with this traffic class are delayed, but use no
+            bandwidth in either direction.
         jitter_ms: Each packet is delayed by a random time of up to this much more, but never overtakes another one.
         shared_with: Index of the host whose connection this one uses, as if both were behind one router. The other
             settings are then ignored.
@@ -25,7 +26,7 @@ class Line:
     latency_ms: float = 0.0
     loss: float = 0.0
     queue_ms: float = 100.0
-    unshaped_port: int | None = None
+    unshaped_dscp: int | None = None
     jitter_ms: float = 0.0
     shared_with: int | None = None
 

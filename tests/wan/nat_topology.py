@@ -144,13 +144,9 @@ class Node:
 
 
 class NatTopology:
-    """Context manager for hosts connected as on the internet. `ip` is the IP version of all hosts.
+    """Context manager for hosts connected as on the internet. `ip` is the default IP version of its hosts."""
 
-    `public` is the format of the public addresses. p2pd does not pass the default ones on to other nodes.
-    """
-
-    def __init__(self, ip: IP = 4, public: str = "") -> None:
-        self._public = public or _PUBLIC[ip]
+    def __init__(self, ip: IP = 4) -> None:
         self._ip: IP = ip
         self._attached = 1
         self._nodes: list[Node] = []
@@ -164,40 +160,41 @@ class NatTopology:
         for node in self._nodes:
             node.close()
 
-    def host(self, behind: Nat | None = None, drops_inbound: bool = False) -> Node:
+    def host(self, behind: Nat | None = None, drops_inbound: bool = False, ip: IP | None = None) -> Node:
         """Add a host with a public address, or behind its own router (IPv4 only).
 
         With `drops_inbound`, its firewall only admits replies.
         """
         host = self._node()
         if behind is None:
-            self.attach(host)
+            self.attach(host, ip=ip)
         else:
             self._add_router(host, behind)
         if drops_inbound:
             host.run("nft -f -", stdin=_FIREWALL)
         return host
 
-    def attach(self, node: Node, device: str = WAN, mbit: float | None = None) -> str:
+    def attach(self, node: Node, device: str = WAN, mbit: float | None = None, ip: IP | None = None) -> str:
         """Connect a node to the backbone and return its public address.
 
         The default route uses `WAN`. `mbit` limits the rate in each direction; None means unlimited.
         """
+        ip = ip or self._ip
         self._attached += 1
         cidr, port = (
-            (self._public if device == WAN else _SECOND[self._ip]).format(self._attached),
+            (_PUBLIC[ip] if device == WAN else _SECOND[ip]).format(self._attached),
             f"port{self._attached}",
         )
-        address, gateway, metric = cidr.partition("/")[0], _GATEWAY[self._ip], 100 if device == WAN else 200
+        address, gateway, metric = cidr.partition("/")[0], _GATEWAY[ip], 100 if device == WAN else 200
         self._backbone.run(
             f"ip link add {port} type veth peer name {device} netns {node.path}",
             f"ip link set {port} addrgenmode none up",
-            f"ip addr add {gateway}/{32 if self._ip == 4 else 64} dev {port}" + " nodad" * (self._ip == 6),
+            f"ip addr add {gateway}/{32 if ip == 4 else 64} dev {port}" + " nodad" * (ip == 6),
         )
         node.run(
             f"ip link set {device} addrgenmode none up",
-            f"ip addr add {cidr} dev {device}" + " nodad" * (self._ip == 6),
-            f"ip -{self._ip} route add default via {gateway} dev {device} onlink metric {metric}",
+            f"ip addr add {cidr} dev {device}" + " nodad" * (ip == 6),
+            f"ip -{ip} route add default via {gateway} dev {device} onlink metric {metric}",
         )
         self._backbone.run(f"ip route add {cidr} dev {port}")
         if mbit is not None:
@@ -233,6 +230,27 @@ def put_behind(router: Node, host: Node, nat: Nat) -> None:
         f"ip route add default via {ROUTER_ADDRESS}",
     )
     router.run("nft -f -", stdin=_nat_rules(nat))
+
+
+def restrict_outbound(host: Node, address: str, port: int) -> None:
+    """Let a host open connections to only one port of one IPv4 address, and silently drop all others."""
+    rules = f"""
+        table inet outbound {{
+            chain output {{
+                type filter hook output priority 0; policy drop;
+                oifname "lo" accept
+                ct state established,related accept
+                ip daddr {address} tcp dport {port} accept
+            }}
+        }}
+    """
+    host.run("nft -f -", stdin=rules)
+
+
+def map_port(host: Node, outer: int, inner: int) -> None:
+    """Forward a port of a host's router to another port of the host, as providers of pods do."""
+    assert host.router is not None
+    host.router.run(f"nft add rule ip nat prerouting iifname {WAN} tcp dport {outer} dnat to {HOST_ADDRESS}:{inner}")
 
 
 def start_miniupnpd(router: Node, folder: Path) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import socket
-import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
 from heapq import heappop, heappush
@@ -12,6 +11,8 @@ from itertools import count
 
 from tests.wan.direction import Direction
 from tests.wan.lines import Line, Lines
+
+_SYN = 0x02
 
 
 @dataclass(frozen=True)
@@ -44,6 +45,7 @@ class Relay:
         self._sent_bytes = [0] * len(lines.hosts)
         self._received_bytes = [0] * len(lines.hosts)
         self._events: list[tuple[float, int, bool, int, bytes]] = []  # time, tie-break, is final hop, target, packet
+        self._unshaped: set[frozenset[bytes]] = set()
         self._numbers = count()
 
     @property
@@ -56,7 +58,7 @@ class Relay:
         self._sent_bytes[source] += len(packet)
         if self._islands[source] != self._islands[target]:
             return
-        core_s = _cross(self._ups[source], self._lines[source], now_s, packet)
+        core_s = self._cross(self._ups[source], self._lines[source], now_s, packet)
         if core_s is not None:
             heappush(self._events, (core_s, next(self._numbers), False, target, packet))
 
@@ -69,7 +71,7 @@ class Relay:
                 self._received_bytes[target] += len(packet)
                 yield target, packet
             else:
-                end_s = _cross(self._downs[target], self._lines[target], at_s, packet)
+                end_s = self._cross(self._downs[target], self._lines[target], at_s, packet)
                 if end_s is not None:
                     heappush(events, (end_s, number, True, target, packet))
 
@@ -87,15 +89,15 @@ class Relay:
             sum(direction.losses for direction in both),
         )
 
-
-def _cross(direction: Direction, line: Line, now_s: float, packet: bytes) -> float | None:
-    """Return the time at which a packet reaches the other end of a connection, or None if it is dropped."""
-    if line.unshaped_port is not None and line.unshaped_port in _tcp_ports(packet):
-        return now_s + line.latency_ms / 1000
-    return direction.cross(now_s, len(packet))
-
-
-def _tcp_ports(packet: bytes) -> tuple[int, ...]:
-    """Return the source and target ports of an IPv4 packet, or nothing if the packet is not TCP."""
-    header_bytes = 4 * (packet[0] & 0xF)
-    return struct.unpack_from("!HH", packet, header_bytes) if packet[9] == socket.IPPROTO_TCP else ()
+    def _cross(self, direction: Direction, line: Line, now_s: float, packet: bytes) -> float | None:
+        """Return the time at which a packet reaches the other end of a connection, or None if it is dropped."""
+        if line.unshaped_dscp is not None and packet[9] == socket.IPPROTO_TCP:
+            tcp = packet[4 * (packet[0] & 0xF) :]
+            ends = frozenset((packet[12:16] + tcp[:2], packet[16:20] + tcp[2:4]))
+            if packet[1] >> 2 == line.unshaped_dscp:
+                self._unshaped.add(ends)
+            elif tcp[13] == _SYN:  # Another connection reuses the ports.
+                self._unshaped.discard(ends)
+            if ends in self._unshaped:
+                return now_s + line.latency_ms / 1000
+        return direction.cross(now_s, len(packet))

@@ -31,12 +31,13 @@ def test_packet_crosses_the_source_uplink_and_the_target_downlink() -> None:
     assert target == 1
 
 
-@pytest.mark.parametrize(("ports", "expected_s"), [((7700, 9), 0.05), ((9, 7700), 0.05), ((9, 9), 0.074)])
-def test_packets_of_the_unshaped_port_are_only_delayed(ports: tuple[int, int], expected_s: float) -> None:
-    relay = Relay(Lines((Line(1, 1, 20, unshaped_port=7700), Line(1, 1, 30, unshaped_port=7700))))
-    header = struct.pack("!B8xB10xHH", 0x45, socket.IPPROTO_TCP, *ports)
-    relay.send(0.0, 0, 1, header.ljust(1500, b"\0"))
-    assert [at_s for at_s, _ in arrivals(relay)] == pytest.approx([expected_s])
+@pytest.mark.parametrize(("dscp", "expected_s"), [(18, 0.05), (0, 0.074)])
+def test_a_connection_of_the_unshaped_class_is_only_delayed_in_both_directions(dscp: int, expected_s: float) -> None:
+    relay = Relay(Lines((Line(1, 1, 20, unshaped_dscp=18), Line(1, 1, 30, unshaped_dscp=18))))
+    for source, marked, ports in ((0, dscp, (9, 7700)), (1, 0, (7700, 9))):
+        header = struct.pack("!BB7xB10xHH", 0x45, marked << 2, socket.IPPROTO_TCP, *ports)
+        relay.send(0.0, source, 1 - source, header.ljust(1500, b"\0"))
+    assert [at_s for at_s, _ in arrivals(relay)] == pytest.approx([expected_s] * 2)
 
 
 def test_infrequent_delivery_calls_do_not_change_packet_times() -> None:

@@ -29,7 +29,7 @@ from peer.lm.training.gpu_memory import DESKTOP_BYTES
 from peer.lm.training.host_memory import count_trained_parameters, missing_gpu_bytes, training_need
 from peer.membership.member_list import MemberList
 from peer.monitoring.status import known_bootstraps, read_status
-from peer.net.addresses import is_loopback
+from peer.net.addresses import is_loopback, split_relay
 from peer.net.base import BootstrapFailure, Network, describe_isolation
 from peer.net.client import ClientOptions, client_session
 from peer.net.dht_time import clock_warning
@@ -254,7 +254,7 @@ def check_bootstraps(configured: Sequence[str], failures: Sequence[BootstrapFail
     The connected node may be one that was remembered from an earlier session, or this machine's own peer.
     """
     failed = [each for each in failures if each.address in configured]
-    problems = [each for each in failed if each.found_key]
+    problems = [each for each in failed if each.has_other_key]
     if not problems and {each.address for each in failed} == set(configured):
         problems = failed
     if problems:
@@ -304,15 +304,22 @@ def check_run(run: Run, amendments: AmendmentStore, own_id: str, others: int) ->
 async def check_connections(network: Network, addresses: Sequence[str]) -> Finding:
     """Check that at least one of the given peer addresses accepts a connection."""
 
-    async def probe(address: str) -> None:
+    async def is_forwarded(address: str) -> bool:
         stream = await network.dial(address, CALL_TIMEOUT_S)
         await stream.close()
+        return stream.is_relayed and split_relay(address)[1] is None
 
-    errors = await asyncio.gather(*map(probe, addresses), return_exceptions=True)
-    if all(errors):
-        advice = "allow outgoing TCP connections to all ports in this machine's firewall"
-        return Finding("connections", "error", f"no peer is reachable ({errors[0]}); {advice}")
-    return Finding("connections", "ok", f"reached {errors.count(None)} of {len(addresses)} addresses of other peers")
+    results = await asyncio.gather(*map(is_forwarded, addresses), return_exceptions=True)
+    if not (reached := [each for each in results if isinstance(each, bool)]):
+        advice = "this machine reaches the DHT, so ask the organizer whether these peers and the relay are running"
+        return Finding("connections", "error", f"no peer is reachable ({results[0]}); {advice}")
+    detail = f"reached {len(reached)} of {len(addresses)} addresses of other peers"
+    if any(reached):
+        detail += (
+            f", but {sum(reached)} only through a relay. The relay can dial them, so the obstacle is on this side. "
+            "Training works; for direct connections, allow outbound TCP to all ports, over IPv4 and IPv6"
+        )
+    return Finding("connections", "warning" if any(reached) else "ok", detail)
 
 
 async def check_reachability(network: Network, port: int = 0, listen: str | None = None) -> Finding:
@@ -329,7 +336,7 @@ async def check_reachability(network: Network, port: int = 0, listen: str | None
         return Finding("reachability", "ok", found.detail)
     if found.route != "unknown" and listen and is_loopback(listen):  # The detail has the advice.
         return Finding("reachability", "warning", found.detail)
-    advice = f"open ports {port} and {port + 1} in the router and the firewall, and join with --port {port}"
+    advice = f"open port {port} in the router and the firewall, and join with --port {port}"
     if found.route == "unknown":
         advice = "try again when other peers are online"
     return Finding("reachability", "warning", f"{found.detail}; {advice}")

@@ -84,7 +84,7 @@ def _describe_auxiliary(status: Status) -> str:
         return "An auxiliary peer, keeping the model until members come online."
     if status.state == "training":
         return "An auxiliary peer, averaging with the members."
-    return "An auxiliary peer, but no member is exchanging with it. Check that both of its TCP ports are open."
+    return "An auxiliary peer, but no member is exchanging with it. Check that its TCP port is open."
 
 
 def _describe_end(status: Status, home: str) -> tuple[str, str]:

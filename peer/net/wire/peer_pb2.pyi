@@ -349,24 +349,20 @@ class AmendmentUpdate(_message.Message):
     def __init__(self, version: _Optional[int] = ..., peers: _Optional[bytes] = ..., signature: _Optional[bytes] = ..., terms: _Optional[bytes] = ...) -> None: ...
 
 class DialBackRequest(_message.Message):
-    __slots__ = ("port", "dht_port")
+    __slots__ = ("port",)
     PORT_FIELD_NUMBER: _ClassVar[int]
-    DHT_PORT_FIELD_NUMBER: _ClassVar[int]
     port: int
-    dht_port: int
-    def __init__(self, port: _Optional[int] = ..., dht_port: _Optional[int] = ...) -> None: ...
+    def __init__(self, port: _Optional[int] = ...) -> None: ...
 
 class DialBackResponse(_message.Message):
-    __slots__ = ("seen", "reachable", "detail", "dht_reachable")
+    __slots__ = ("seen", "reachable", "detail")
     SEEN_FIELD_NUMBER: _ClassVar[int]
     REACHABLE_FIELD_NUMBER: _ClassVar[int]
     DETAIL_FIELD_NUMBER: _ClassVar[int]
-    DHT_REACHABLE_FIELD_NUMBER: _ClassVar[int]
     seen: str
     reachable: bool
     detail: str
-    dht_reachable: bool
-    def __init__(self, seen: _Optional[str] = ..., reachable: bool = ..., detail: _Optional[str] = ..., dht_reachable: bool = ...) -> None: ...
+    def __init__(self, seen: _Optional[str] = ..., reachable: bool = ..., detail: _Optional[str] = ...) -> None: ...
 
 class RegisterRequest(_message.Message):
     __slots__ = ()
@@ -389,16 +385,22 @@ class InviteResponse(_message.Message):
     def __init__(self, reason: _Optional[str] = ...) -> None: ...
 
 class Packet(_message.Message):
-    __slots__ = ("token", "seen", "payload", "refusal")
+    __slots__ = ("token", "seen", "payload", "refusal", "skip_punch", "target", "is_forwarded")
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     SEEN_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    SKIP_PUNCH_FIELD_NUMBER: _ClassVar[int]
+    TARGET_FIELD_NUMBER: _ClassVar[int]
+    IS_FORWARDED_FIELD_NUMBER: _ClassVar[int]
     token: bytes
     seen: str
     payload: bytes
     refusal: str
-    def __init__(self, token: _Optional[bytes] = ..., seen: _Optional[str] = ..., payload: _Optional[bytes] = ..., refusal: _Optional[str] = ...) -> None: ...
+    skip_punch: bool
+    target: bytes
+    is_forwarded: bool
+    def __init__(self, token: _Optional[bytes] = ..., seen: _Optional[str] = ..., payload: _Optional[bytes] = ..., refusal: _Optional[str] = ..., skip_punch: bool = ..., target: _Optional[bytes] = ..., is_forwarded: bool = ...) -> None: ...
 
 class Record(_message.Message):
     __slots__ = ("envelope", "protocol", "release", "run_id", "peer_id", "addresses", "round", "shard", "expires_s", "node", "swarm_size", "ticket", "summary", "loss", "tokens_per_s", "up_bits_per_s", "step_work", "sweep_s", "partners", "work", "is_overloaded")
@@ -456,6 +458,24 @@ class SignedRecord(_message.Message):
     signature: bytes
     def __init__(self, record: _Optional[bytes] = ..., public_key: _Optional[bytes] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
+class DhtRequest(_message.Message):
+    __slots__ = ("method", "payload", "addresses")
+    METHOD_FIELD_NUMBER: _ClassVar[int]
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    method: str
+    payload: bytes
+    addresses: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, method: _Optional[str] = ..., payload: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class DhtResponse(_message.Message):
+    __slots__ = ("payload", "addresses")
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    payload: bytes
+    addresses: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, payload: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class CheckInRequest(_message.Message):
     __slots__ = ("record", "run_id")
     RECORD_FIELD_NUMBER: _ClassVar[int]
@@ -465,11 +485,9 @@ class CheckInRequest(_message.Message):
     def __init__(self, record: _Optional[bytes] = ..., run_id: _Optional[str] = ...) -> None: ...
 
 class CheckInResponse(_message.Message):
-    __slots__ = ("peer_id", "time_s", "records")
-    PEER_ID_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("time_s", "records")
     TIME_S_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
-    peer_id: str
     time_s: float
     records: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, peer_id: _Optional[str] = ..., time_s: _Optional[float] = ..., records: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    def __init__(self, time_s: _Optional[float] = ..., records: _Optional[_Iterable[bytes]] = ...) -> None: ...

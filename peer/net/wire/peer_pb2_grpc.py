@@ -129,6 +129,11 @@ class RelayStub(object):
                 request_serializer=peer_dot_net_dot_wire_dot_peer__pb2.Packet.SerializeToString,
                 response_deserializer=peer_dot_net_dot_wire_dot_peer__pb2.Packet.FromString,
                 _registered_method=True)
+        self.Forward = channel.stream_stream(
+                '/peerloom.v1.Relay/Forward',
+                request_serializer=peer_dot_net_dot_wire_dot_peer__pb2.Packet.SerializeToString,
+                response_deserializer=peer_dot_net_dot_wire_dot_peer__pb2.Packet.FromString,
+                _registered_method=True)
 
 
 class RelayServicer(object):
@@ -164,6 +169,13 @@ class RelayServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Forward(self, request_iterator, context):
+        """Connects the caller to the server of a DHT node that the caller cannot dial itself.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RelayServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -184,6 +196,11 @@ def add_RelayServicer_to_server(servicer, server):
             ),
             'Connect': grpc.stream_stream_rpc_method_handler(
                     servicer.Connect,
+                    request_deserializer=peer_dot_net_dot_wire_dot_peer__pb2.Packet.FromString,
+                    response_serializer=peer_dot_net_dot_wire_dot_peer__pb2.Packet.SerializeToString,
+            ),
+            'Forward': grpc.stream_stream_rpc_method_handler(
+                    servicer.Forward,
                     request_deserializer=peer_dot_net_dot_wire_dot_peer__pb2.Packet.FromString,
                     response_serializer=peer_dot_net_dot_wire_dot_peer__pb2.Packet.SerializeToString,
             ),
@@ -298,6 +315,108 @@ class Relay(object):
             '/peerloom.v1.Relay/Connect',
             peer_dot_net_dot_wire_dot_peer__pb2.Packet.SerializeToString,
             peer_dot_net_dot_wire_dot_peer__pb2.Packet.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Forward(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/peerloom.v1.Relay/Forward',
+            peer_dot_net_dot_wire_dot_peer__pb2.Packet.SerializeToString,
+            peer_dot_net_dot_wire_dot_peer__pb2.Packet.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
+class DhtStub(object):
+    """The calls of hivemind's DHT, and check-ins (docs/protocol.md, "Records in the DHT").
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.Call = channel.unary_unary(
+                '/peerloom.v1.Dht/Call',
+                request_serializer=peer_dot_net_dot_wire_dot_peer__pb2.DhtRequest.SerializeToString,
+                response_deserializer=peer_dot_net_dot_wire_dot_peer__pb2.DhtResponse.FromString,
+                _registered_method=True)
+
+
+class DhtServicer(object):
+    """The calls of hivemind's DHT, and check-ins (docs/protocol.md, "Records in the DHT").
+    """
+
+    def Call(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_DhtServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'Call': grpc.unary_unary_rpc_method_handler(
+                    servicer.Call,
+                    request_deserializer=peer_dot_net_dot_wire_dot_peer__pb2.DhtRequest.FromString,
+                    response_serializer=peer_dot_net_dot_wire_dot_peer__pb2.DhtResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'peerloom.v1.Dht', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('peerloom.v1.Dht', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Dht(object):
+    """The calls of hivemind's DHT, and check-ins (docs/protocol.md, "Records in the DHT").
+    """
+
+    @staticmethod
+    def Call(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/peerloom.v1.Dht/Call',
+            peer_dot_net_dot_wire_dot_peer__pb2.DhtRequest.SerializeToString,
+            peer_dot_net_dot_wire_dot_peer__pb2.DhtResponse.FromString,
             options,
             channel_credentials,
             insecure,

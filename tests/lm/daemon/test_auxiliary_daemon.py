@@ -13,8 +13,8 @@ import torch
 from safetensors.torch import load_file
 
 from peer.lm.manifest import Manifest
-from peer.net.hivemind_node import reserved_port
 from peer.net.join_link import JoinLink
+from peer.net.ports import find_free_port
 from tests.support.process_swarm import DEADLINE_S, STEP_S, Processes, run_peer, tiny_config
 
 pytestmark = [pytest.mark.realtime, pytest.mark.xdist_group("auxiliary")]
@@ -32,8 +32,8 @@ class AuxiliarySwarm(Processes):
         run = replace(run, data=replace(run.data, sequence_length=64, batch=4))
         (folder / "draft.toml").write_text(run.to_toml())
         self.organize("new", folder / "run.toml", "--invitation-only", run_file="draft.toml")
-        with reserved_port(0) as port:
-            self.appointment = self.organize("appoint", f"127.0.0.1:{port}").split()[-1]
+        port = find_free_port()
+        self.appointment = self.organize("appoint", f"127.0.0.1:{port}").split()[-1]
         self.links = dict(line.split("\tpeer join ") for line in self.organize("invite", "ben", "cat").splitlines())
         identity = JoinLink.parse(self.appointment).identity
         assert identity is not None

@@ -65,7 +65,7 @@ def test_a_swarm_that_is_killed_or_loses_its_terminal_leaves_no_process(
 ) -> None:
     monkeypatch.setenv("TMPDIR", str(processes.folder))
     swarm = processes.start("swarm", "swarm", "--peers", "1")
-    processes.until(lambda: len(children(swarm.pid)) >= 4)  # a bootstrap node and a daemon, each with its p2pd
+    processes.until(lambda: len(children(swarm.pid)) >= 2)  # a bootstrap node and a daemon
     below = children(swarm.pid)
     processes.stop("swarm", number, status=1 if number == signal.SIGHUP else -number)
     processes.until(lambda: gone(below))

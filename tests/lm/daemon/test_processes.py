@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import signal
 import sys
@@ -15,7 +14,7 @@ from peer.lm.manifest import Manifest
 from peer.membership import member_list
 from peer.replica.checkpoints import checkpoint
 from tests.support.memorizer import memorize
-from tests.support.process_swarm import DEADLINE_S, ProcessSwarm, children, run_peer
+from tests.support.process_swarm import DEADLINE_S, ProcessSwarm, run_peer
 
 pytestmark = pytest.mark.realtime
 
@@ -35,19 +34,14 @@ main()
 """
 
 
-def test_swarm_survives_clock_skew_a_dead_bootstrap_and_a_killed_p2pd(swarm: ProcessSwarm) -> None:
-    # Through a loopback address p2pd also connects peers with each other.
-    (swarm.bootstrap,) = re.findall(r"/ip4/127\.0\.0\.1/\S+", swarm.log("bootstrap"))
-    ann = swarm.join("ann")
+def test_swarm_survives_clock_skew_and_a_dead_bootstrap(swarm: ProcessSwarm) -> None:
+    swarm.join("ann")
     swarm.until(lambda: swarm.events("ann", "round"))  # otherwise both start alone, and their first deltas are harmful
     swarm.command = [sys.executable, "-c", A_DAY_BEHIND]
     swarm.join("ben")
     swarm.wait_for_exchanges("ann", "ben")
     swarm.until(lambda: "the system clock is behind the bootstrap node's by 1 day, 0:00:0" in swarm.log("ben"))
     swarm.kill("bootstrap")
-    (p2pd,) = children(ann.pid)
-    os.kill(p2pd, signal.SIGKILL)
-    swarm.until(lambda: len(children(ann.pid) - {p2pd}) == 1)  # it started a new one
     published = max((event["round"] for event in swarm.events("ann", "round")), default=0)
 
     def ben_reads_newer_records() -> bool:

@@ -111,7 +111,6 @@ def test_a_late_joiner_starts_from_the_state_of_a_donor(swarm: ProcessSwarm) -> 
 def test_swarm_survives_a_killed_daemon_which_resumes_from_its_checkpoint(swarm: ProcessSwarm) -> None:
     swarm.until(lambda: swarm.events("cat", "checkpoint"))
     below = children(swarm.processes["cat"].pid)
-    assert below, "the daemon had no p2pd"
     swarm.kill("cat")
     swarm.until(lambda: gone(below))
     swarm.wait_for_exchanges("ann", "ben", count=3)

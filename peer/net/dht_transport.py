@@ -1,0 +1,201 @@
+"""Carries the calls of the DHT over gRPC, on the same port and with the same TLS as everything else.
+
+hivemind names nodes only by their keys. Each request therefore has the addresses of its sender, and each response has
+those of the nodes that it names. What a third node says about an address never replaces what its owner has said.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import grpc
+import grpc.aio
+from cachetools import LRUCache
+
+from peer.errors import Unreachable, printable
+from peer.net.addresses import may_point_to, parse_address, parse_peer
+from peer.net.base import DIAL_S, cancel_tasks
+from peer.net.dialer import Connection, Dialer
+from peer.net.grpc_transport import REUSE_S, GrpcTransport, caller_key
+from peer.net.pipes import PIPE_ERRORS
+from peer.net.relay import seen_address
+from peer.net.wire.peer_pb2 import DhtRequest, DhtResponse
+from peer.net.wire.peer_pb2_grpc import DhtStub
+
+DSCP = 18
+"""The traffic class of requests (AF21, RFC 4594), which lets a router send these short messages ahead of bulk data."""
+
+CALL_TIMEOUT_S = 10.0
+"""Time without an answer after which a connection is given up. Callers wait less long, but a handshake is expensive."""
+
+MAX_CONNECTIONS = 64
+MAX_NODES = 4096
+MAX_ADDRESSES_PER_NODE = 3
+MAX_NAMED_ADDRESSES = 512
+
+CALL_BYTES, HANDSHAKE_BYTES = 500, 4000
+"""Rough sizes of what TCP, TLS and HTTP/2 add to a call and to a connection."""
+
+Answer = Callable[[str, bytes, bytes], Awaitable[tuple[bytes, Iterable[bytes]]]]
+"""Takes a method's name, a request and the caller's key, and returns the response and the keys that it names."""
+
+
+@dataclass
+class _OpenConnection:
+    connection: Connection
+    answered_s: float  # A monotonic clock would omit a system sleep.
+
+
+class DhtTransport:
+    """The client and the server of the Dht service. Nodes are identified by their public keys.
+
+    Args:
+        client: Authenticates this node's calls.
+        dialer: Finds a route to each node.
+
+    Attributes:
+        answer: Handles the calls of other nodes. They are refused while it is None.
+        list_own_addresses: Returns the "KEY@host:port" addresses at which others can dial this node.
+        transferred_bytes: An estimate of the bytes that have been sent and received.
+    """
+
+    def __init__(self, client: GrpcTransport, dialer: Dialer) -> None:
+        self.public_key = client.public_key
+        self.dialer = dialer
+        self.answer: Answer | None = None
+        self.list_own_addresses: Callable[[], Sequence[str]] = tuple
+        self.transferred_bytes = 0
+        self._handshake = partial(client.connect, dscp=DSCP)
+        self._reached = LRUCache[bytes, list[str]](MAX_NODES)
+        self._claimed = LRUCache[bytes, list[str]](MAX_NODES)
+        self._heard = LRUCache[bytes, list[str]](MAX_NODES)
+        self._open: dict[bytes, _OpenConnection] = {}
+        self._connecting: dict[bytes, asyncio.Task[_OpenConnection]] = {}
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._is_closed = False
+
+    def add_address(self, address: str) -> None:
+        """Remember a "KEY@host:port" address at which a node is said to be."""
+        public_key, *_ = parse_peer(address)
+        if address not in (heard := self._heard.get(public_key, [])):
+            self._heard[public_key] = [*heard, address][-MAX_ADDRESSES_PER_NODE:]
+
+    def addresses_of(self, public_key: bytes) -> list[str]:
+        """Return the address at which a node has last been reached, and those that it has claimed itself."""
+        return list(dict.fromkeys([*self._reached.get(public_key, []), *self._claimed.get(public_key, [])]))
+
+    def connection_to(self, public_key: bytes) -> Connection | None:
+        """Return the connection to a node, unless there is none or its last call has failed."""
+        return self._open[public_key].connection if public_key in self._open else None
+
+    async def call(self, public_key: bytes, method: str, payload: bytes) -> bytes:
+        """Call a node. If the caller is cancelled, a connection that is being opened is still kept for the next call.
+
+        Raises:
+            Unreachable: If the node does not answer, or refuses the request.
+        """
+        if not self._is_closed:
+            calling = self._start(self._call(public_key, method, payload))
+            await asyncio.wait({calling})
+            if not calling.cancelled():
+                return bytes(calling.result())
+        raise Unreachable("the network is closed")
+
+    async def close(self) -> None:
+        """End all calls and connections."""
+        self._is_closed = True
+        self.answer = None
+        await cancel_tasks(self._tasks)
+        for public_key in list(self._open):
+            await self._disconnect(public_key)
+
+    async def Call(self, request: DhtRequest, context: Any) -> DhtResponse:
+        """Answer another node."""
+        caller = await caller_key(context)
+        if self.answer is None:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "this peer runs no DHT node")
+        assert self.answer is not None
+        host, _ = parse_address(seen_address(context.peer()))
+        claimed = _select_plausible(request.addresses[:MAX_ADDRESSES_PER_NODE], host)
+        if claimed or caller in self._claimed:
+            self._claimed[caller] = [each for each in claimed if parse_peer(each)[0] == caller]
+        try:
+            payload, named = await self.answer(request.method, request.payload, caller)
+        except Exception as error:  # noqa: BLE001  hivemind raises all kinds of errors for malformed requests
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error)[:200])
+        addresses = [address for each in named for address in self.addresses_of(each)[:MAX_ADDRESSES_PER_NODE]]
+        response = DhtResponse(payload=payload, addresses=addresses[:MAX_NAMED_ADDRESSES])
+        self.transferred_bytes += request.ByteSize() + response.ByteSize() + CALL_BYTES
+        return response
+
+    async def _call(self, public_key: bytes, method: str, payload: bytes) -> bytes:
+        used = await self._reuse_or_connect(public_key)
+        request = DhtRequest(method=method, payload=payload, addresses=self.list_own_addresses())
+        try:
+            response: DhtResponse = await DhtStub(used.connection.channel).Call(request, timeout=CALL_TIMEOUT_S)
+        except PIPE_ERRORS as error:
+            if self._open.get(public_key) is used:
+                await self._disconnect(public_key)
+            details = error.details() if isinstance(error, grpc.aio.AioRpcError) else None
+            raise Unreachable(printable(details or "the connection was lost")) from error
+        if response is None:
+            raise Unreachable("the response is malformed")
+        used.answered_s = time.time()
+        self.transferred_bytes += request.ByteSize() + response.ByteSize() + CALL_BYTES
+        for address in _select_plausible(
+            response.addresses[:MAX_NAMED_ADDRESSES], parse_peer(used.connection.address)[1]
+        ):
+            self.add_address(address)
+        return response.payload
+
+    async def _reuse_or_connect(self, public_key: bytes) -> _OpenConnection:
+        found = self._open.get(public_key)
+        is_recent = found is not None and time.time() - found.answered_s < REUSE_S
+        if found and is_recent and found.connection.channel.get_state() is grpc.ChannelConnectivity.READY:
+            return found
+        if public_key not in self._connecting:
+            self._connecting[public_key] = self._start(self._connect(public_key))
+        return await self._connecting[public_key]
+
+    async def _connect(self, public_key: bytes) -> _OpenConnection:
+        try:
+            await self._disconnect(public_key)
+            if not (addresses := [*self.addresses_of(public_key), *self._heard.get(public_key, [])]):
+                raise Unreachable("the node's address is unknown")
+            connection = await self.dialer.connect(addresses, DIAL_S, handshake=self._handshake)
+        finally:
+            del self._connecting[public_key]
+        self.transferred_bytes += HANDSHAKE_BYTES
+        self._reached[public_key] = [connection.address]
+        opened = self._open[public_key] = _OpenConnection(connection, time.time())
+        if len(self._open) > MAX_CONNECTIONS:
+            gateways = {parse_peer(each)[0] for each in self.dialer.list_gateways()}
+            await self._disconnect(min(self._open, key=lambda each: (each in gateways, self._open[each].answered_s)))
+        return opened
+
+    async def _disconnect(self, public_key: bytes) -> None:
+        if (found := self._open.pop(public_key, None)) is not None:
+            await found.connection.channel.close()
+
+    def _start(self, work: Awaitable[Any]) -> asyncio.Task[Any]:
+        task = asyncio.ensure_future(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # Its caller may have stopped waiting.
+        return task
+
+
+def _select_plausible(addresses: Iterable[str], source: str) -> list[str]:
+    """Return the well-formed addresses that a node at the host `source` may tell this one to dial."""
+    found = []
+    for address in addresses:
+        with suppress(Unreachable):
+            if may_point_to(source, parse_peer(address)[1]):
+                found.append(address)
+    return found

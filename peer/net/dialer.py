@@ -1,0 +1,234 @@
+"""Connects to a node that accepts connections, even if this machine may not or cannot dial it.
+
+A direct attempt has a head start. If it fails or stays unanswered, all detours are tried alongside it:
+
+- The node's other addresses, such as its IPv6 address in the join link.
+- The proxy in HTTPS_PROXY, if the node is a bootstrap node.
+- A *gateway*, which is a connected bootstrap node. It dials the node, and forwards the traffic (`Relay.Forward`).
+
+Streams, the DHT and the calls to relays all connect in this way, so one outbound port to one node is all that a peer
+needs. On every route, TLS runs from end to end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import urllib.request
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from cachetools import LRUCache, TTLCache
+
+from peer.errors import Unreachable
+from peer.net.addresses import is_routable, location_of, parse_peer
+from peer.net.base import cancel_tasks
+from peer.net.grpc_transport import GrpcTransport
+from peer.net.limits import REMEMBERED_PEERS
+from peer.net.obstacles import DialError, Obstacle
+from peer.net.pipes import LoopbackPorts, Pipe, TcpPipe, open_socket, open_streams
+from peer.net.relay import TICKET_KEY, RelayConnection
+
+HEAD_START_S = 1.0
+"""Time after which detours are tried. They take more round trips, so a direct attempt that is just slow wins."""
+
+BLOCKED_S = 600.0
+"""Time for which an address that has needed a detour gets no head start, and for which that detour is reused."""
+
+FORWARD_TIMEOUT_S = 5.0
+MAX_GATEWAYS = 2
+MAX_PENDING_FORWARDS = 8
+"""Limit on the unanswered requests to gateways. After many peers have vanished, each attempt to dial one causes one."""
+
+
+@dataclass(frozen=True)
+class Connection:
+    """An authenticated gRPC channel.
+
+    Attributes:
+        address: The "KEY@host:port" address that has been dialed.
+        is_forwarded: Whether the traffic passes through a gateway.
+        port: The local port, if the connection is direct and other sockets can share that port, or else 0.
+    """
+
+    channel: Any
+    address: str
+    is_forwarded: bool = False
+    port: int = 0
+
+
+Handshake = Callable[..., Awaitable[Any]]
+"""A function like `GrpcTransport.connect`."""
+
+
+class Dialer:
+    """Opens connections over the first route that works.
+
+    Args:
+        transport: Authenticates this peer.
+        ticket: This peer's ticket, which relays ask for.
+
+    Attributes:
+        list_bootstraps: Returns the "KEY@host:port" addresses of the bootstrap nodes.
+        list_gateways: Returns those of them to which this peer is connected without a gateway.
+        obstacles: For each address, what has ended the last attempt to dial it.
+        metadata: The gRPC metadata of a call to a relay.
+        ports: Lets gRPC connect through pipes.
+    """
+
+    def __init__(self, transport: GrpcTransport, ticket: bytes = b"") -> None:
+        self.list_bootstraps: Callable[[], Sequence[str]] = tuple
+        self.list_gateways: Callable[[], Sequence[str]] = tuple
+        self.obstacles = LRUCache[str, Obstacle](REMEMBERED_PEERS)
+        self.metadata = ((TICKET_KEY, ticket),)
+        self.ports = LoopbackPorts()
+        self._transport = transport
+        self._blocked: TTLCache[str, None] = TTLCache(REMEMBERED_PEERS, BLOCKED_S)
+        self._forwards = asyncio.Semaphore(MAX_PENDING_FORWARDS)
+
+    def is_blocked(self, address: str) -> bool:
+        """Return whether an address has recently been reached only over a detour."""
+        return address in self._blocked
+
+    async def connect(
+        self,
+        addresses: Sequence[str],
+        timeout_s: float,
+        *,
+        handshake: Handshake | None = None,
+        shares_port: bool = False,
+        may_forward: bool = True,
+    ) -> Connection:
+        """Connect to a node.
+
+        Args:
+            addresses: The node's "KEY@host:port" addresses, starting with the preferred one.
+            timeout_s: Timeout for all routes together.
+            handshake: Replaces the transport's `connect`.
+            shares_port: Whether a direct connection has to come from a port from which a hole can be punched.
+            may_forward: Whether to ask gateways.
+
+        Raises:
+            Unreachable: If no route works. The message has the result of the direct attempt and a gateway's answer.
+        """
+        first = addresses[0]
+        public_key, *_ = parse_peer(first)
+        secure = partial(handshake or self._transport.connect, timeout_s=timeout_s)
+        dial = partial(self._connect_directly, secure=secure, shares_port=shares_port)
+        attempts = [direct := asyncio.create_task(dial(first))]
+        forwards: list[asyncio.Task[Connection]] = []
+        found: Connection | None = None
+        try:
+            head_start_s = 0.0 if self.is_blocked(first) else min(HEAD_START_S, timeout_s / 2)
+            if (found := await _first_connection(attempts, head_start_s)) is None:
+                linked = [each for each in self.list_bootstraps() if parse_peer(each)[0] == public_key]
+                detours = [dial(each) for each in {*addresses, *linked} - {first}]
+                detours += [self._connect_by_proxy(each, secure) for each in linked if _find_proxy(each)]
+                gateways = self._choose_gateways(public_key) if may_forward else []
+                forwards = [asyncio.create_task(self._connect_by_gateway(each, first, secure)) for each in gateways]
+                attempts += [*map(asyncio.create_task, detours), *forwards]
+                found = await _first_connection(attempts, timeout_s - head_start_s)
+        finally:
+            await cancel_tasks(attempts)
+            for surplus in _connections(attempts):
+                if surplus is not found:
+                    await surplus.channel.close()
+        if found is None:
+            errors = _errors([direct]) or [DialError(location_of(first), Obstacle.SILENCE)]
+            raise Unreachable("; ".join(map(str, [*errors, *_errors(forwards)[:1]])))
+        if _connections([direct]):
+            self._blocked.pop(first, None)
+        elif not self.is_blocked(first):
+            self._blocked[first] = None
+        return found
+
+    async def open_pipe(self, node: Connection, is_last_hop: bool) -> Pipe:
+        """Return a pipe to the server of a connected node, so that this peer can act as a gateway to it.
+
+        A node could point its host name at another machine after it has been connected. Its key is therefore verified
+        again at the very IP address to which the pipe leads.
+
+        Raises:
+            Unreachable: If the node does not answer, or if this peer needs a gateway itself and is the last hop.
+        """
+        public_key, host, port = parse_peer(node.address)
+        if node.is_forwarded:
+            if is_last_hop or not (gateways := self._choose_gateways(public_key)):
+                raise Unreachable("the node is too many hops away")
+            return await self._request_forward(gateways[0], public_key, is_last_hop=True)
+        pipe = TcpPipe(*await open_streams(await open_socket(host, port)))
+        async with AsyncExitStack() as undo:
+            undo.callback(pipe.abort)
+            await (await self._transport.connect(f"{public_key.hex()}@{pipe.remote}", FORWARD_TIMEOUT_S)).close()
+            undo.pop_all()
+        return pipe
+
+    def _choose_gateways(self, public_key: bytes) -> list[str]:
+        """Return the gateways that may lead to a node. A node that is a gateway itself needs none."""
+        gateways = list(self.list_gateways())
+        return [] if any(parse_peer(each)[0] == public_key for each in gateways) else gateways[:MAX_GATEWAYS]
+
+    async def _connect_directly(self, address: str, secure: Handshake, shares_port: bool) -> Connection:
+        self.obstacles.pop(address, None)
+        try:
+            if not shares_port:
+                return Connection(await secure(address), address)
+            public_key, host, port = parse_peer(address)
+            own = await open_socket(host, port)
+            own_port = own.getsockname()[1]
+            pipe = TcpPipe(*await open_streams(own))
+            return Connection(await secure(self.ports.forward(public_key, pipe)), address, port=own_port)
+        except DialError as error:
+            self.obstacles.setdefault(address, error.obstacle)
+            raise DialError(location_of(address), error.obstacle) from error
+
+    async def _connect_by_proxy(self, address: str, secure: Handshake) -> Connection:
+        if self.obstacles.get(address) is not Obstacle.OTHER_KEY:
+            self.obstacles[address] = Obstacle.PROXY
+        return Connection(await secure(address, proxy=_find_proxy(address)), address)
+
+    async def _connect_by_gateway(self, gateway: str, address: str, secure: Handshake) -> Connection:
+        public_key, *_ = parse_peer(address)
+        pipe = await self._request_forward(gateway, public_key, is_last_hop=False)
+        return Connection(await secure(self.ports.forward(public_key, pipe)), address, is_forwarded=True)
+
+    async def _request_forward(self, gateway: str, public_key: bytes, is_last_hop: bool) -> Pipe:
+        async with self._forwards, AsyncExitStack() as undo:
+            connection = await self.connect([gateway], FORWARD_TIMEOUT_S, may_forward=False)
+            relay = RelayConnection(connection.channel, parse_peer(gateway)[1], 0, self.metadata)
+            undo.push_async_callback(relay.close)
+            await relay.forward(public_key, is_last_hop)
+            undo.pop_all()
+        return relay
+
+
+async def _first_connection(attempts: Sequence[asyncio.Task[Connection]], timeout_s: float) -> Connection | None:
+    """Wait until an attempt has succeeded, all have failed, or the time is up."""
+    loop = asyncio.get_running_loop()
+    end_s = loop.time() + timeout_s
+    pending = set(attempts)
+    while pending and not _connections(attempts) and loop.time() < end_s:
+        _, pending = await asyncio.wait(pending, timeout=end_s - loop.time(), return_when=asyncio.FIRST_COMPLETED)
+    for error in _errors(attempts):
+        if not isinstance(error, Unreachable | OSError):
+            raise error
+    return next(iter(_connections(attempts)), None)
+
+
+def _connections(attempts: Sequence[asyncio.Task[Connection]]) -> list[Connection]:
+    return [each.result() for each in attempts if each.done() and not each.cancelled() and not each.exception()]
+
+
+def _errors(attempts: Sequence[asyncio.Task[Connection]]) -> list[BaseException]:
+    return [error for each in attempts if each.done() and not each.cancelled() and (error := each.exception())]
+
+
+def _find_proxy(address: str) -> str:
+    """Return the URL of the HTTP proxy for a public address, or an empty string. The URL may contain a password."""
+    host = parse_peer(address)[1]
+    proxy = urllib.request.getproxies().get("https", "")
+    if not proxy or not is_routable(host) or urllib.request.proxy_bypass(host):
+        return ""
+    return proxy if "://" in proxy else f"http://{proxy}"

@@ -1,0 +1,48 @@
+"""Why a connection has failed, and on which side its user has to look for the cause."""
+
+from __future__ import annotations
+
+from enum import Enum
+
+from peer.errors import Unreachable
+
+
+class Obstacle(Enum):
+    """What has ended a connection attempt. Each value continues a sentence that begins with the address."""
+
+    SILENCE = "does not answer, so either it is offline, or a firewall on one of the two sides drops the connection"
+    NO_ROUTE = "cannot be reached from this side, because this machine's network has no route to it"
+    UNKNOWN_NAME = "cannot be reached, because this machine cannot resolve that name"
+    REFUSED = (
+        "cannot be reached, because nothing listens on that side, unless this network's firewall rejects the connection"
+    )
+    NO_PEER = "is not a peer, so either that side runs another program or version, or this network intercepts TLS"
+    OTHER_KEY = "has failed the key verification, so either that side has a new identity, or TLS is intercepted"
+    PROXY = "cannot be reached directly, nor through the proxy in this machine's HTTPS_PROXY, which may allow only 443"
+
+
+class DialError(Unreachable):
+    """Raised when no connection to "host:port" comes about."""
+
+    def __init__(self, place: str, obstacle: Obstacle) -> None:
+        super().__init__(f"{place} {obstacle.value}")
+        self.obstacle = obstacle
+
+
+_SIGNS = {
+    "certificate_verify_failed": Obstacle.OTHER_KEY,
+    "connection refused": Obstacle.REFUSED,
+    "network is unreachable": Obstacle.NO_ROUTE,
+    "assign requested address": Obstacle.NO_ROUTE,
+    "address family": Obstacle.NO_ROUTE,
+    "not permitted": Obstacle.NO_ROUTE,
+    "resolving": Obstacle.UNKNOWN_NAME,
+    "resolution": Obstacle.UNKNOWN_NAME,
+    "timed out": Obstacle.SILENCE,
+    "handshake": Obstacle.NO_PEER,
+}
+
+
+def recognize_obstacle(error: str) -> Obstacle:
+    """Return the obstacle behind a message of the operating system or of gRPC, which has no error codes for them."""
+    return next((obstacle for sign, obstacle in _SIGNS.items() if sign in error.lower()), Obstacle.SILENCE)
