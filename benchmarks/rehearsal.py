@@ -119,8 +119,8 @@ class Rehearsal(Processes):
         return self.log(label)
 
     def join(self, name: str, *words: str) -> None:
-        """Start a daemon. A member's first start uses its invitation."""
-        is_invited = name in self._links and name not in self.launched_s
+        """Start a daemon. A member uses its invitation until it has joined once."""
+        is_invited = name in self._links and not self.events(name, "start")
         self.launched_s.setdefault(name, time.time())
         self.step_s = self.homes[name].step_s
         self.command = self.daemon

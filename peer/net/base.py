@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, Protocol, TypeVar
 
 from peer.errors import Refusal, Unreachable
-from peer.net.addresses import location_of
+from peer.net.addresses import location_of, split_relay
 from peer.net.dht_keys import SwarmSize
 from peer.net.ledbat import Bandwidth
 from peer.net.link_scope import describe_attempts
@@ -37,6 +37,12 @@ DIAL_S = 10.0
 """Timeout for connecting to a peer, in seconds.
 
 The timeout is long enough for a saturated uplink, where the first packets may be lost and retransmitted after 3 s.
+"""
+
+ROUTE_S = 45.0
+"""Timeout for connecting to a peer behind NAT, which takes a turn in a queue, three handshakes and a hole punch.
+
+The relay reports within `DIAL_S` if that peer is gone, so only a peer that is online can take this long.
 """
 
 
@@ -124,11 +130,15 @@ async def dial_any(network: Network, addresses: Sequence[str]) -> Stream:
     Raises:
         Unreachable: If none of the addresses is reachable.
     """
+
+    async def dial(address: str) -> Stream:
+        return await network.dial(address, ROUTE_S if split_relay(address)[1] else DIAL_S)
+
     *others, last = addresses
     for address in others:
         with suppress(Unreachable):
-            return await network.dial(address, DIAL_S)
-    return await network.dial(last, DIAL_S)
+            return await dial(address)
+    return await dial(last)
 
 
 async def find_responsive(candidates: Sequence[T], probe: Callable[[T], Awaitable[bool]], count: int) -> list[T]:

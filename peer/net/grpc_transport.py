@@ -43,6 +43,7 @@ from peer.net.limits import RateLimits
 from peer.net.obstacles import DialError, Obstacle, recognize_obstacle
 from peer.net.wire.peer_pb2 import DESCRIPTOR, Message
 from peer.net.wire.peer_pb2_grpc import add_DhtServicer_to_server, add_RelayServicer_to_server
+from peer.system.tasks import Notifier
 
 SERVICE: str = DESCRIPTOR.services_by_name["Peer"].full_name
 METHOD = "Talk"
@@ -356,6 +357,7 @@ class GrpcTransport:
         self._options = _SMALL_WINDOW if self._limits.limits_download else []
         self._server: grpc.aio.Server | None = None
         self._outbound: set[OutboundStream] = set()
+        self.idle_changed = Notifier()
         self._pool = _ConnectionPool()
         self._serving: set[asyncio.Task[None]] = set()
 
@@ -417,6 +419,7 @@ class GrpcTransport:
     async def keep(self, name: str, channel: Any) -> None:
         """Keep a result of `connect` for `reuse`."""
         await self._pool.put(name, channel)
+        self.idle_changed.notify()
 
     async def reuse(self, name: str) -> OutboundStream | None:
         """Open a stream on an idle connection, or return None if none has been kept under this name."""

@@ -43,7 +43,7 @@ from peer.net.grpc_transport import GrpcTransport, OutboundStream
 from peer.net.identity import peer_id_of
 from peer.net.limits import REMEMBERED_PEERS
 from peer.net.pipes import PIPE_ERRORS, Pipe, TcpPipe, connect, open_socket, open_streams, shared_socket, splice
-from peer.net.relay import TOKEN_BYTES, RelayConnection, RelayServer
+from peer.net.relay import TOKEN_BYTES, IncomingPipe, RelayConnection, RelayServer
 from peer.net.wire.peer_pb2 import DialBackRequest, DialBackResponse, Invitation, RegisterRequest
 from peer.net.wire.peer_pb2_grpc import RelayStub
 
@@ -171,7 +171,7 @@ class NatTraversal:
         self._transport = transport
         self._relay = relay
         self._tasks: set[asyncio.Task[object]] = set()
-        self._invitations = asyncio.Semaphore(MAX_INVITATIONS)
+        self._connecting: dict[tuple[bytes, str], asyncio.Task[Unreachable | None]] = {}
         self._answers = asyncio.Semaphore(MAX_ANSWERS)
         self._relay_only: TTLCache[str, None] = TTLCache(REMEMBERED_PEERS, RELAY_ONLY_S)
 
@@ -180,6 +180,7 @@ class NatTraversal:
 
         A connection through a relay is completed even if the timeout expires, and is then kept for the next call. A
         relay that is overloaded would otherwise work only on connections that nobody waits for any more.
+        Only one connection to a peer is set up at a time, and a caller takes whichever becomes idle first.
 
         Raises:
             Unreachable: If no connection to the peer can be established within the timeout.
@@ -188,18 +189,17 @@ class NatTraversal:
         if relay is None:
             return await self._dial_server(address, timeout_s)
         public_key, *_ = parse_peer(address)
+        connecting = None
         try:
             async with asyncio.timeout(timeout_s):
                 while (stream := await self._reuse(peer_id_of(public_key), relay)) is None:
-                    await self._invitations.acquire()
-                    connecting = asyncio.create_task(self._connect(public_key, relay))
-                    connecting.add_done_callback(lambda _: self._invitations.release())
-                    self._track_task(connecting)
-                    await asyncio.wait({connecting})
-                    if connecting.cancelled():
-                        raise Unreachable("the network is closed")
-                    if error := connecting.result():
-                        raise error
+                    if connecting is not None and connecting.done():
+                        if connecting.cancelled():
+                            raise Unreachable("the network is closed")
+                        if error := connecting.result():
+                            raise error
+                    connecting = self._start_connecting(public_key, relay)
+                    await self._transport.idle_changed.wait()
         except TimeoutError:
             raise Unreachable(f"no route to the peer was found within {timeout_s:g} s") from None
         return stream
@@ -275,6 +275,15 @@ class NatTraversal:
                 return stream
         return None
 
+    def _start_connecting(self, public_key: bytes, relay: str) -> asyncio.Task[Unreachable | None] | None:
+        """Return the task that connects to a peer, or None if too many other peers are being invited."""
+        self._connecting = {route: task for route, task in self._connecting.items() if not task.done()}
+        if (public_key, relay) not in self._connecting and len(self._connecting) < MAX_INVITATIONS:
+            task = self._connecting[public_key, relay] = asyncio.create_task(self._connect(public_key, relay))
+            task.add_done_callback(lambda _: self._transport.idle_changed.notify())
+            self._track_task(task)
+        return self._connecting.get((public_key, relay))
+
     async def _connect(self, public_key: bytes, relay: str) -> Unreachable | None:
         """Add a connection to a peer behind NAT to the idle ones, or return why that has failed."""
         peer_id = peer_id_of(public_key)
@@ -305,11 +314,12 @@ class NatTraversal:
         try:
             invitation = Invitation(peer_id=peer_id, token=token, address=own)
             answer = await connection.stub.Invite(invitation, timeout=ANSWER_TIMEOUT_S, metadata=self._metadata)
+            if answer.reason == "unknown":
+                raise Unreachable(f"the peer has left the relay {location_of(relay)}, so the obstacle is on its side")
             if answer.reason:
                 raise Unreachable(f"the relay {location_of(relay)} refused the invitation: {printable(answer.reason)}")
             if arriving is not None:
-                pipe = await arriving
-                await pipe.introduce("")
+                pipe = await _await_arrival(arriving)
                 return pipe, "relayed" if pipe.request.is_forwarded else "reversed"
             if seen := await connection.connect(token):
                 if (punched := await HolePunch(seen, connection.port, token, True).run()) is not None:
@@ -335,9 +345,7 @@ class NatTraversal:
         try:
             if reason := self._relay.deliver(peer_id, Invitation(token=token)):
                 raise Unreachable(f"the peer cannot be invited through this peer's relay: {reason}")
-            pipe = await arriving
-            await pipe.introduce("")
-            return pipe
+            return await _await_arrival(arriving)
         except PIPE_ERRORS as error:
             raise Unreachable("the peer has disconnected") from error
         finally:
@@ -374,6 +382,18 @@ class NatTraversal:
     def _track_task(self, task: asyncio.Task[object]) -> None:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
+
+async def _await_arrival(arriving: asyncio.Future[IncomingPipe]) -> IncomingPipe:
+    """Wait for an invited peer to connect to this one.
+
+    Raises:
+        Unreachable: If it does not come.
+    """
+    if not (await asyncio.wait({arriving}, timeout=ANSWER_TIMEOUT_S))[0]:
+        raise Unreachable("the other peer has been invited but did not connect, so it is probably offline")
+    await arriving.result().introduce("")
+    return arriving.result()
 
 
 def _connection_name(peer_id: str, relay: str, is_relayed: bool) -> str:

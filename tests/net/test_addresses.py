@@ -12,6 +12,7 @@ from peer.net.addresses import (
     format_transport,
     is_loopback,
     location_of,
+    may_point_to,
     parse_address,
     parse_announce,
     parse_bootstrap,
@@ -134,3 +135,9 @@ def test_an_unspecified_address_cannot_be_announced(text: str) -> None:
 )
 def test_loopback_is_recognized(host: str, expected: bool) -> None:
     assert is_loopback(host) is expected
+
+
+def test_a_node_may_point_only_to_hosts_that_are_at_least_as_public_as_its_own() -> None:
+    hosts = ("127.0.0.1", "192.168.1.2", "203.0.113.5")
+    for index, source in enumerate(hosts):
+        assert tuple(each for each in hosts if may_point_to(source, each)) == hosts[index:]

@@ -11,12 +11,16 @@ from typing import Any
 
 import pytest
 
-from peer.net.addresses import LOOPBACK
+from peer.errors import Unreachable
+from peer.net.addresses import LOOPBACK, parse_peer, with_key
 from peer.net.base import describe_overload
 from peer.net.client import ClientOptions, connect
+from peer.net.dialer import Connection
+from peer.net.grpc_transport import GrpcTransport
 from peer.net.identity import Identity
 from peer.net.limits import RateLimits
 from peer.net.network import RELAYS, Endpoint, InternetNetwork
+from peer.net.obstacles import DialError, Obstacle
 from tests.net.discovery import record_of, wait_until
 from tests.net.streams import HELLO, S, ask, echo
 
@@ -153,3 +157,75 @@ async def test_peers_learn_that_the_relay_of_their_bootstrap_node_is_overloaded(
         await ask(stream, type(HELLO)(ticket=bytes(100_000)))
         await ann._relays()
     await stream.close()
+
+
+# ---------------------------------------------------------------- gateways
+
+
+def at_closed_port(node: InternetNetwork) -> str:
+    return with_key(node._identity.public_key, CLOSED)
+
+
+async def test_a_peer_that_cannot_be_dialed_is_reached_through_the_public_node(start: StartNetwork) -> None:
+    public, ann, ben = await start(), await start(), await start()
+    for address, is_relayed in ((ben.addresses[0], False), (at_closed_port(ben), True), (at_closed_port(ben), True)):
+        stream = await ann.dial(address, S)
+        assert await ask(stream) == HELLO and stream.is_relayed == is_relayed
+        await stream.close()
+    assert public.relayed_bytes and public._relay.connections == 1
+    await ben.close()
+    with pytest.raises(Unreachable, match="on that peer's side"):
+        await ann.dial(ben.addresses[0], S)
+
+
+async def test_a_gateway_leads_only_to_a_server_that_proves_its_key(start: StartNetwork) -> None:
+    public, eve = await start(), await start()
+    victim = GrpcTransport(Identity.generate())
+    await victim.start(echo)
+    try:
+        # Eve claims the victim's address for a node of her own, or points that node's host name there afterwards.
+        own_key = Identity.generate().public_key
+        claimed = with_key(own_key, f"{LOOPBACK}:{victim.port}")
+        public._dht_transport._claimed[own_key] = [claimed]
+        for target in (own_key, victim.public_key, f"{LOOPBACK}:{victim.port}".encode(), b""):
+            with pytest.raises(Unreachable, match="cannot help"):
+                await eve._dht_transport.dialer._request_forward(public.addresses[0], target, is_last_hop=False)
+        with pytest.raises(Unreachable, match="key verification"):
+            await public._dht_transport.dialer.open_pipe(Connection(None, claimed), is_last_hop=False)
+        assert not public.relayed_bytes
+    finally:
+        await victim.close()
+
+
+@pytest.mark.slow
+async def test_a_gateway_serves_no_stranger_and_nobody_while_it_is_paused(start: StartNetwork) -> None:
+    public, ann, ben = [await start(secret="11" * 16) for _ in range(3)]
+    with pytest.raises(Unreachable, match="only the members"):
+        await (await start()).dial(at_closed_port(ben), S)
+    public.set_paused(True)
+    with pytest.raises(Unreachable, match="paused"):
+        await ann.dial(at_closed_port(ben), S)
+
+
+@pytest.mark.slow
+async def test_a_peer_with_one_outbound_port_uses_records_that_the_public_node_does_not_store(
+    start: StartNetwork, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    public, *others = servers = [await start() for _ in range(9)]
+    transports = [each._transport for each in servers]
+    connect = GrpcTransport.connect
+
+    async def firewall(self: GrpcTransport, address: str, timeout_s: float, **options: Any) -> Any:
+        if self not in transports and parse_peer(address)[2] in {each.port for each in transports[1:]}:
+            await asyncio.sleep(timeout_s)
+            raise DialError(address, Obstacle.SILENCE)
+        return await connect(self, address, timeout_s, **options)
+
+    monkeypatch.setattr(GrpcTransport, "connect", firewall)
+    site = await start(announce=CLOSED)
+    assert public._dht._node is not None
+    public._dht._node._dht.protocol.storage.store_subkey = lambda *_: False
+    for each in (site, others[0]):
+        assert await each.publish(record_of(each))
+    for each in (site, others[1]):
+        assert {found.peer_id for found in await each.members("run")} == {site.peer_id, others[0].peer_id}

@@ -10,6 +10,7 @@ import pytest
 
 from peer.net.addresses import parse_multiaddr
 from peer.net.dht_time import DhtClock, clock_warning, dht_time
+from peer.net.identity import peer_id_of
 from tests.net.discovery import StartNode, find_each_other, local, wait_until
 
 TRUE_S = 1_800_000_000.0
@@ -93,4 +94,4 @@ async def test_only_a_node_of_the_link_sets_the_time(start: StartNode) -> None:
         await node.join(parse_multiaddr(local(liar)[0]))
         await node._sync_clock()
         assert abs(node.now() - time.time()) < 10
-    assert list(ann.bootstrap_ids) == [bootstrap._peer_id]
+    assert list(ann.bootstrap_ids) == [peer_id_of(bootstrap.transport.public_key)]

@@ -110,7 +110,7 @@ async def test_unresponsive_server_times_out() -> None:
 
     async with await asyncio.start_server(say_nothing, "127.0.0.1", 0) as server:
         address = with_key(bytes(32), f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
-        with pytest.raises(Unreachable, match=r"did not answer within 0\.2 s"):
+        with pytest.raises(Unreachable, match="does not answer"):
             await GrpcTransport(Identity.generate()).dial(address, 0.2)
         ended.set()
 

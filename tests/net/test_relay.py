@@ -342,6 +342,31 @@ async def test_a_connection_that_takes_too_long_serves_the_next_call(monkeypatch
         assert await ask(await ann.traversal.dial(address, S)) == HELLO
 
 
+async def test_callers_share_one_invitation_and_take_a_connection_that_becomes_idle(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    invited = asyncio.Queue[str]()
+
+    def lose(peer_id: str, _: Invitation) -> str:
+        invited.put_nowait(peer_id)
+        return ""
+
+    async with node() as hub, node() as ann, node() as ben, registered(ben, hub) as address:
+
+        async def call() -> None:
+            stream = await ann.traversal.dial(address, S)
+            assert await ask(stream) == HELLO
+            await stream.close()
+
+        first = await ann.traversal.dial(address, S)
+        monkeypatch.setattr(hub.relay, "deliver", lose)
+        calls = asyncio.gather(call(), call(), call())
+        await invited.get()
+        await first.close()
+        await calls
+        assert invited.empty()
+
+
 def test_grpc_knows_every_option() -> None:
     """It ignores a misspelled one. With its default limit on pings, a relay drops idle registrations."""
     library = Path(str(sys.modules["grpc._cython.cygrpc"].__file__)).read_bytes()
