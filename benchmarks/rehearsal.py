@@ -196,7 +196,7 @@ def _prioritize(pid: int) -> None:
     with suppress(psutil.NoSuchProcess, ProcessLookupError):
         for process in (parent := psutil.Process(pid), *parent.children()):
             for thread in process.threads():
-                os.setpriority(os.PRIO_PROCESS, thread.id, -10)
+                os.setpriority(os.PRIO_PROCESS, thread.id, os.getpriority(os.PRIO_PROCESS, 0) - 10)
 
 
 def main() -> None:

@@ -74,6 +74,9 @@ MAX_IDLE_CONNECTIONS = 48
 LINGER_S = 2.0
 """Time, in seconds, to wait for sent messages to be delivered when a stream is closed."""
 
+FINISH_S = 10.0
+"""Time for which a closed stream may still end cleanly. Giving its connection up would add load to a slow partner."""
+
 DRAIN_TIMEOUT_S = 0.25
 STOP_S = 1.0
 
@@ -231,12 +234,13 @@ class OutboundStream(_GrpcStream):
         if self._closing is None:
             self._closed = True
             self._closing = asyncio.create_task(self._finish())
-        await asyncio.wait({self._closing})
+        await asyncio.wait({self._closing}, timeout=LINGER_S)
+        self.fail(_CLOSED)
 
     async def _finish(self) -> None:
         call = self._call
         try:
-            async with asyncio.timeout(LINGER_S):
+            async with asyncio.timeout(FINISH_S):
                 if self._writing is not None:
                     await asyncio.wait({self._writing})
                 await call.done_writing()
