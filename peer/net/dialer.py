@@ -73,7 +73,7 @@ class Dialer:
     Attributes:
         list_bootstraps: Returns the "KEY@host:port" addresses of the bootstrap nodes.
         list_gateways: Returns those of them to which this peer is connected without a gateway.
-        obstacles: For each address, what has ended the last attempt to dial it.
+        obstacles: For each address, the last known reason why it cannot be dialed. Silence is no such reason.
         metadata: The gRPC metadata of a call to a relay.
         ports: Lets gRPC connect through pipes.
     """
@@ -171,18 +171,21 @@ class Dialer:
         return [] if any(parse_peer(each)[0] == public_key for each in gateways) else gateways[:MAX_GATEWAYS]
 
     async def _connect_directly(self, address: str, secure: Handshake, shares_port: bool) -> Connection:
-        self.obstacles.pop(address, None)
+        public_key, host, port = parse_peer(address)
         try:
-            if not shares_port:
-                return Connection(await secure(address), address)
-            public_key, host, port = parse_peer(address)
-            own = await open_socket(host, port)
-            own_port = own.getsockname()[1]
-            pipe = TcpPipe(*await open_streams(own))
-            return Connection(await secure(self.ports.forward(public_key, pipe)), address, port=own_port)
+            if shares_port:
+                own = await open_socket(host, port)
+                own_port = own.getsockname()[1]
+                pipe = TcpPipe(*await open_streams(own))
+                found = Connection(await secure(self.ports.forward(public_key, pipe)), address, port=own_port)
+            else:
+                found = Connection(await secure(address), address)
         except DialError as error:
-            self.obstacles.setdefault(address, error.obstacle)
+            if error.obstacle is not Obstacle.SILENCE:
+                self.obstacles[address] = error.obstacle
             raise DialError(location_of(address), error.obstacle) from error
+        self.obstacles.pop(address, None)
+        return found
 
     async def _connect_by_proxy(self, address: str, secure: Handshake) -> Connection:
         if self.obstacles.get(address) is not Obstacle.OTHER_KEY:
