@@ -238,7 +238,7 @@ class EmulatedSwarm:
         child = self._launch(
             BOOTSTRAP, "node", [*PEER, "auxiliary", str(link), "--home", str(self.folder / "node"), *options]
         )
-        self._wait_for_output(child, re.compile("TCP ports"))
+        self._wait_for_output(child, re.compile("TCP port"))
         self.bootstrap_address = link.bootstraps[0]
         return child.process
 

@@ -32,7 +32,7 @@ SAVED = ("port", "listen", "max_upload", "max_download", "max_disk", "quota")
 def command(**flags: Any) -> None:
     """Run an auxiliary peer, which averages with all members but does not train, until interrupted.
 
-    LINK is printed by the organizer's `peer run appoint`, and contains this server's address and ports. The server
+    LINK is printed by the organizer's `peer run appoint`, and contains this server's address and port. The server
     needs no GPU, no data and no model code. It is also the run's bootstrap node and relay, keeps the model while all
     members are offline, and serves it after the run has ended. If its connection is slower than 1 Gbit/s, set
     --max-upload. Set --port only if a router forwards the link's port to another one. The link and the options

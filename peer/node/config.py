@@ -69,7 +69,7 @@ class SwarmConfig:
     ] = ()
     rounds: Annotated[int, Field(ge=1)] | None = None
     peers: Annotated[int, Field(ge=1, le=1000)] | None = None
-    port: Annotated[int, Field(ge=0, lt=MAX_PORT)] = 0
+    port: Annotated[int, Field(ge=0, le=MAX_PORT)] = 0
     announce: str | None = None
     listen: str | None = None
     port_mapping: bool = True

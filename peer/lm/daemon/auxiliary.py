@@ -37,7 +37,7 @@ JOBS_PER_CORE = 2
 def main(
     link: JoinLink, config: Config, on_event: Callable[[EventRecord], None], on_listening: Callable[[], None]
 ) -> Stop | None:
-    """Run an auxiliary peer until it is interrupted. `on_listening` is called once it has its home and its ports.
+    """Run an auxiliary peer until it is interrupted. `on_listening` is called once it has its home and its port.
 
     Returns:
         The event that describes why the peer stopped, or None if it had not yet received the run's definition.

@@ -64,7 +64,7 @@ class AuxiliarySwarm(Processes):
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AuxiliarySwarm]:
     with closing(AuxiliarySwarm(tmp_path_factory.mktemp("swarm"))) as swarm:
         swarm.start_server(swarm.appointment, "--quota", "1TB")
-        swarm.until(lambda: "TCP ports" in swarm.log("server"))
+        swarm.until(lambda: "TCP port" in swarm.log("server"))
         swarm.join("ann")
         swarm.join("ben")
         yield swarm

@@ -132,7 +132,7 @@ REFUSED: list[tuple[str, dict[str, Any], str]] = [
     ("prot = 1", {}, r"config.toml': unknown key 'prot'; did you mean 'port'\?"),
     ('home = "x"', {}, "config.toml': home cannot be set"),
     ("port = ", {}, "config.toml': invalid TOML"),
-    ("port = 65535", {}, "config.toml': port is 65535; the value must be less than 65535"),
+    ("port = 65536", {}, "config.toml': port is 65536; the value must be less than or equal to 65535"),
     ("", {"rounds": 0}, "^rounds is 0; the value must be greater than or equal to 1"),
     ("", {"inner": "lord"}, "^inner: 'lord' .* adamw, lordo, muon"),
     ("bootstrap = 4", {}, "config.toml': bootstrap is 4; the value must be a valid tuple"),
