@@ -28,6 +28,7 @@ import re
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
@@ -36,12 +37,10 @@ from peer.net.addresses import Multiaddr, format_key, location_of, parse_address
 from peer.net.base import LONGEST_LIFE_S, BootstrapFailure, Claims, Member, cancel_tasks, find_responsive
 from peer.net.dht_keys import SwarmSize, key_of
 from peer.net.dht_time import TOLERANCE_S, DhtClock
-from peer.net.dht_transport import DhtTransport
 from peer.net.hivemind_node import RPC_TIMEOUT_S, HivemindNode
 from peer.net.identity import Identity, peer_id_of, verify
 from peer.net.lookup import look_up
 from peer.net.obstacles import Obstacle
-from peer.net.pipes import Pipe
 from peer.net.records.archive import MAX_RECORDS_PER_RUN, RecordArchive
 from peer.net.records.liveness import LIFE_S, RETENTION_S
 from peer.net.records.summary import StateSummary
@@ -51,6 +50,10 @@ from peer.net.version import PROTOCOL, Version
 from peer.net.wire.peer_pb2 import CheckInRequest, CheckInResponse, Record, SignedRecord
 from peer.system import files, runtime
 from peer.system.tasks import start_service
+
+if TYPE_CHECKING:  # Commands that only read the known nodes do not load gRPC.
+    from peer.net.dht_transport import DhtTransport
+    from peer.net.pipes import Pipe
 
 ENVELOPE = 2
 _ENVELOPE_FIELDS = frozenset(

@@ -71,11 +71,23 @@ class _Importer(SourceFileLoader):
                 super().exec_module(module)
                 # Use the shared DHT clock so that nodes with different system clocks can find each other.
                 namespace["get_dht_time"] = dht_time
+            case ".p2p.servicer":
+                super().exec_module(module)
+                namespace["asyncio"] = SimpleNamespace(**vars(asyncio) | {"wait_for": _wait_for})
             case ".dht.traverse":
                 super().exec_module(module)
                 namespace["asyncio"] = _asyncio_with_disposable_tasks()
             case _:
                 super().exec_module(module)
+
+
+async def _wait_for(work: Any, timeout: float | None) -> Any:
+    """The `asyncio.wait_for` of Python 3.12.
+
+    That of Python 3.11 swallows a cancellation that arrives together with the result, so that a node would never stop.
+    """
+    async with asyncio.timeout(timeout):
+        return await work
 
 
 def _asyncio_with_disposable_tasks() -> SimpleNamespace:

@@ -20,16 +20,18 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError
 
 from peer.errors import Unreachable
 from peer.net.addresses import KEY_PREFIX, Multiaddr, format_key, format_multiaddr, parse_key
 from peer.net.dht_time import DhtClock
-from peer.net.dht_transport import DhtTransport
 from peer.net.hivemind_import import import_hivemind
 from peer.net.wire.peer_pb2 import CheckInRequest, CheckInResponse
+
+if TYPE_CHECKING:
+    from peer.net.dht_transport import DhtTransport
 
 logger = logging.getLogger(__name__)
 

@@ -396,6 +396,21 @@ async def test_hung_neighbors_are_forgotten_and_not_advertised(
     await wait_until(lambda: find_each_other([first, alive, late]))
 
 
+async def test_a_cancellation_that_arrives_together_with_an_answer_is_not_lost(
+    start: StartNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a = await start("a")
+
+    async def answer(*_: object) -> bytes:
+        pinging.cancel()
+        return b""
+
+    monkeypatch.setattr(a.transport, "call", answer)
+    pinging = asyncio.create_task(node_of(a).ping(OTHER.dht_id))
+    await asyncio.wait({pinging})
+    assert pinging.cancelled()
+
+
 async def test_a_closed_node_publishes_nothing(start: StartNode) -> None:
     a = await start("a")
     await a.close()
