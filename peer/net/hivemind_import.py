@@ -81,7 +81,7 @@ class _Importer(SourceFileLoader):
                 super().exec_module(module)
 
 
-async def _wait_for(work: Any, timeout: float | None) -> Any:
+async def _wait_for(work: Any, timeout: float | None) -> Any:  # noqa: ASYNC109  hivemind passes it by name
     """The `asyncio.wait_for` of Python 3.12.
 
     That of Python 3.11 swallows a cancellation that arrives together with the result, so that a node would never stop.
