@@ -138,7 +138,8 @@ class DhtTransport:
         used = await self._reuse_or_connect(public_key)
         request = DhtRequest(method=method, payload=payload, addresses=self.list_own_addresses())
         try:
-            response: DhtResponse = await DhtStub(used.connection.channel).Call(request, timeout=CALL_TIMEOUT_S)
+            async with asyncio.timeout(CALL_TIMEOUT_S):  # gRPC would derive its deadline from the system clock.
+                response: DhtResponse = await DhtStub(used.connection.channel).Call(request)
         except PIPE_ERRORS as error:
             if self._open.get(public_key) is used:
                 await self._disconnect(public_key)
