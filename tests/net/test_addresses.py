@@ -12,6 +12,7 @@ from peer.net.addresses import (
     format_transport,
     is_loopback,
     location_of,
+    may_point_to,
     parse_address,
     parse_announce,
     parse_bootstrap,
@@ -21,7 +22,6 @@ from peer.net.addresses import (
 )
 
 ED = "12D3KooWFif5sUGT1UfvoSmQbZVf82WbfYunwJkBNGcxBN8AKLde"
-RSA = "QmcgpsyWgH8Y8ajJz1Cu72KnS5uo2Aa2LpzU7kinSupNKC"
 HOSTS = st.ip_addresses().map(str) | st.sampled_from(["a", "a-1.example.org", "localhost"])
 
 
@@ -54,7 +54,6 @@ def test_a_peers_address_without_key_or_location_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        f"/ip4/203.0.113.5/tcp/7700/p2p/{RSA}",
         f"/dns4/a-b.example/tcp/7700/p2p/{ED}",
         f"/dns6/localhost/tcp/7700/p2p/{ED}",
     ],
@@ -136,3 +135,9 @@ def test_an_unspecified_address_cannot_be_announced(text: str) -> None:
 )
 def test_loopback_is_recognized(host: str, expected: bool) -> None:
     assert is_loopback(host) is expected
+
+
+def test_a_node_may_point_only_to_hosts_that_are_at_least_as_public_as_its_own() -> None:
+    hosts = ("127.0.0.1", "192.168.1.2", "203.0.113.5")
+    for index, source in enumerate(hosts):
+        assert tuple(each for each in hosts if may_point_to(source, each)) == hosts[index:]
