@@ -67,7 +67,8 @@ def command() -> None:
 @command.command(name="new", cls=Command, epilog=examples("peer run new our-run.toml --data hf:allenai/c4:en"))
 @click.argument("file", type=click.Path(path_type=Path))
 @model_option(MODEL)
-@settings("run", "init", "base", "lora", "load_in_4bit", "serve_base", "inner", "data", "tokens", "epochs", "duration")
+@settings("run", "init", "base", "lora", "load_in_4bit", "serve_base", "inner", "exchange_rank")
+@settings("data", "tokens", "epochs", "duration")
 @settings("peers", "invitation_only", "bootstrap", "home")
 @option("--name", metavar="NAME", help="Name of the run.  [default: the model's name]")
 @_max_speed
@@ -94,6 +95,7 @@ def new(file: Path, data: tuple[str, ...], name: str | None, **flags: Any) -> No
         config.serve_base,
         config.load_in_4bit,
         config.base,
+        config.exchange_rank,
     )
     run = replace(run, name=name or run.name, peers=config.peers or run.peers).with_max_speed(max_speed)
     run = replace(run, data=replace(run.data, corpus=data or run.data.corpus))

@@ -74,6 +74,7 @@ class Simulate(Command, click.Group):
 )
 @option("--peers", type=int, default=8, metavar="N", show_default=True, help="Number of peers.")
 @option("--exchanges", type=int, metavar="N", help="Maximum exchanges per round.  [default: set by the run]")
+@option("--exchange-rank", type=int, metavar="RANK", help="Rank of the projection, or 0.  [default: set by the run]")
 @option("--codec", metavar="modulo|none", help="Codec: 2.5 or 32 bits per weight.  [default: set by the run]")
 @option(
     "--sweeps",
@@ -207,7 +208,7 @@ def _table(flags: dict[str, Any]) -> dict[str, Any]:
     deep = {
         "data": {"corpus": flags["data"] or None},
         "inner": {"optimizer": flags["inner"]},
-        "exchange": {"per_round": flags["exchanges"], "codec": flags["codec"]},
+        "exchange": {"per_round": flags["exchanges"], "codec": flags["codec"], "rank": flags["exchange_rank"]},
     }
     given = {name: {key: value for key, value in keys.items() if value is not None} for name, keys in deep.items()}
     return {each.name: flags[each.name] for each in fields(Settings) if flags.get(each.name) is not None} | given

@@ -251,6 +251,7 @@ class ExchangeDone(Event):
     exchange_id: identifier of the exchange (32 hexadecimal digits), shared by both peers
     allowance_bits_per_s: rate at which exchanges may upload, as in the `round` event
     is_relayed: whether the traffic passed through a relay, null for the responder
+    projections: number of groups of matrices that were also exchanged in a low-rank basis
     is_local: whether the traffic stayed on the local network
     """
 
@@ -271,6 +272,7 @@ class ExchangeDone(Event):
     exchange_id: str = ""
     allowance_bits_per_s: float | None = None
     is_relayed: bool | None = None
+    projections: int = 0
     is_local: bool = False
 
 

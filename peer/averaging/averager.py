@@ -25,7 +25,7 @@ from cachetools import FIFOCache
 
 from peer.averaging.admission import CROWDED, Admission, AuxiliaryAdmission
 from peer.averaging.codec import ONE_BIT_RATIO
-from peer.averaging.delta import SlicedModel
+from peer.averaging.delta import ExchangeLayout, SlicedModel
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.divergence import estimate_divergence
 from peer.averaging.exchange import LEAVING, Exchange
@@ -36,6 +36,7 @@ from peer.averaging.negotiation import (
     MAX_COMPUTE_MS,
     check_answer,
     check_offer,
+    choose_slices,
     should_swap,
 )
 from peer.averaging.neighbors import DEGREE
@@ -44,6 +45,7 @@ from peer.averaging.open_exchanges import BUSY, OpenExchanges
 from peer.averaging.outcomes import ANSWER_S, PASSING, Counts, ExchangeStats, outcome_message, query_outcome
 from peer.averaging.pacing import BandwidthBudget, Pacer, Pacers
 from peer.averaging.partners import PartnerTable
+from peer.averaging.projection import ProjectedModel
 from peer.averaging.protocol import ExchangeProtocol
 from peer.averaging.score import Effect
 from peer.averaging.trust import PartnerTrust
@@ -94,6 +96,9 @@ AUXILIARY_WEIGHT_SLACK = 2.0
 MIN_HELD = 4
 """Until it is answered, an offer holds twice as many slices as it asks for, and at least this many."""
 
+MAX_PROJECTING_SLICES = 4
+"""An exchange of more slices has no projections. Bandwidth is then plentiful, and they would largely overlap."""
+
 MIN_WAIT_S = 0.02
 RETRY_S = 0.25
 """Time after which a due offer is attempted again if no partner or no slice was available."""
@@ -130,7 +135,10 @@ class Averager:
         self._run = replica.run
         self._members = members
         self._replica = replica
-        self._model = SlicedModel(shapes_of(replica.state.weights), replica.run.exchange.codec)
+        shapes = shapes_of(replica.state.weights)
+        codec = replica.run.exchange.codec
+        self._model = SlicedModel(shapes, codec)
+        self._projected = ProjectedModel(shapes, codec, 0 if replica.is_auxiliary else replica.run.exchange_rank)
         self.view = WeightsView(replica.state, replica.lock)
         self._pacers = Pacers(
             replace(budget, is_server=replica.is_auxiliary),
@@ -305,7 +313,7 @@ class Averager:
         is_auxiliary = self._members.is_auxiliary(partner.peer_id)
         exchange = Exchange("initiator", partner.peer_id, exchange_id, is_auxiliary, record_expires_s=partner.expires_s)
         exchange.is_local = bool(self.table.get(partner.peer_id).is_local)
-        self._reserve(exchange, self._model.slice_bytes)
+        self._reserve(exchange, self._pacers.select(exchange.is_local).slice_bytes)
         self._pacers.select(exchange.is_local).record_offer()
         self._open.add(exchange)
         return exchange
@@ -315,7 +323,7 @@ class Averager:
         if is_local != exchange.is_local:
             self._reserve(exchange, 0.0)
             exchange.is_local = is_local
-            self._reserve(exchange, self._model.slice_bytes)
+            self._reserve(exchange, self._pacers.select(exchange.is_local).slice_bytes)
 
     def _make_offer(self, exchange: Exchange, is_relayed: bool = False) -> Offer | None:
         """Return the offer, or None if other exchanges have taken all slices while this peer was dialing.
@@ -335,6 +343,7 @@ class Averager:
             count = self._random.randint(math.ceil(count / 2), count)
         # The responder may be exchanging the stalest slices with a third peer, so the offer lists more than it holds.
         exchange.slices = free[: max(2 * count, MIN_HELD)]
+        exchange.projections = [] if exchange.is_auxiliary else self._find_projections(count)[: 2 * count]
         offer = Offer(
             protocol=PROTOCOL,
             run_id=self._run.run_id,
@@ -342,6 +351,7 @@ class Averager:
             compute_ms=self._compute_ms(count),
             slices=free if len(self._members.live) > 1 else exchange.slices,
             max_slices=count,
+            projections=exchange.projections,
             allowance_bits_per_s=pacer.allowance,
             summary=replace(self._replica.summary, fingerprint=None).to_wire(),
         )
@@ -421,6 +431,7 @@ class Averager:
             compute_ms=self._compute_ms(len(slices)),
             work_weight=own.work_weight,
             slices=slices,
+            projections=choose_slices(offer.projections, self._find_projections(len(slices)), len(slices)),
             swapped=should_swap(offer, self._pacers.select(is_local).allowance),
         )
         answer.one_bit = answer.swapped and admission.choose_one_bit(offer)
@@ -446,6 +457,13 @@ class Averager:
 
     # ------------------------------------------------------------------ from the accepted offer to the delta
 
+    def _find_projections(self, slices: int) -> list[int]:
+        """Return the groups of matrices that an exchange of that many slices may project, in order of preference."""
+        replica = self._replica
+        if slices > MAX_PROJECTING_SLICES or replica.status.is_done or not replica.bases.current:
+            return []
+        return [index for index in self._open.free_projections() if index < self._projected.count]
+
     def _begin(self, exchange: Exchange, answer: Answer, own_weight: float, claimed_weight: float) -> ExchangeProtocol:
         """Start the protocol of an accepted exchange, and return it."""
         exchange.partner_weight = self._cap_weight(exchange, claimed_weight)
@@ -455,13 +473,17 @@ class Averager:
         layout = self._model.layout(slices, answer.one_bit)
         exchange.size = layout.sizes.total()
         exchange.sweeps = layout.sizes.total() / sum(self._model.sizes.values())
+        exchange.projections = groups = list(answer.projections)
+        layout = ExchangeLayout([*layout.batches, *self._projected.batches(groups, self._replica.bases.current)])
         is_initiator = exchange.role == "initiator"
         exchange.protocol = ExchangeProtocol(
             is_initiator, layout, exchange.exchange_id, exchange.check_norm, answer.swapped
         )
         exchange.protocol.own_work = self._replica.state.counter.select(slices, self._model.count)
         exchange.is_encoder = exchange.protocol.is_encoder
-        self._reserve(exchange, len(slices) * self._model.slice_bytes)
+        slice_bytes = self._model.slice_bytes + len(groups) / len(slices) * self._projected.group_bytes
+        self._pacers.select(exchange.is_local).record_cost(slice_bytes, len(slices))
+        self._reserve(exchange, len(slices) * slice_bytes)
         self._open.hold(exchange)
         return exchange.protocol
 

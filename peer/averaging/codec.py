@@ -259,6 +259,30 @@ def _row_mean(rows: Array) -> Array:
     return rows.sum(1, keepdims=True) / rows.shape[1]
 
 
+# ------------------------------------------------------------------ the columns of a basis
+
+DIRECTION_BITS = 3
+DIRECTION_STEP = 0.586
+"""Step of the optimal uniform 3-bit quantizer for a unit normal (Max, 1960), which keeps 96% of the variance."""
+
+
+def directions_bytes(shape: Shape) -> int:
+    """Return the size of the result of `quantize_directions`."""
+    return DIRECTION_BITS * math.ceil(math.prod(shape) / 8)
+
+
+def quantize_directions(rows: Tensor, seed: bytes) -> bytes:
+    """Encode unit vectors, which are the rows of a matrix on the CPU. A rotation makes their values nearly normal."""
+    levels = np.floor(np.nan_to_num(_rotate(rows, seed)) * (math.sqrt(rows.shape[1]) / DIRECTION_STEP))
+    return _pack((levels + 2 ** (DIRECTION_BITS - 1)).clip(0, 2**DIRECTION_BITS - 1).astype(np.int32), DIRECTION_BITS)
+
+
+def dequantize_directions(payload: Buffer, shape: Shape, seed: bytes) -> Tensor:
+    """Return multiples of the encoded vectors, in float64 on the CPU. Any payload gives finite, nonzero rows."""
+    levels = _unpack(payload, DIRECTION_BITS, shape, torch.device("cpu")) - (2**DIRECTION_BITS - 1) / 2
+    return _as_tensor(_hartley(levels) * _hash_signs(shape[1], seed))
+
+
 # ------------------------------------------------------------------ the random rotation
 
 

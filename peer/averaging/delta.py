@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import accumulate
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -26,22 +28,53 @@ MAX_BATCH = 2**21
 MAX_SAMPLE = 2**22
 """Maximum number of elements of a delta that are kept to measure its effect."""
 
+Read = Callable[["Batch"], Tensor]
+"""Callable that returns `Batch.gather` of this peer's current weights."""
+
 
 @dataclass(frozen=True)
 class Batch:
-    """Pieces of equal size that are encoded together."""
+    """Pieces of equal size that are encoded together. `peer.averaging.projection` has a low-rank subclass."""
 
     codec: Codec
     pieces: Sequence[Piece]
+
+    is_projected: ClassVar[bool] = False
 
     @cached_property
     def shape(self) -> Shape:
         """Shape of the matrix that `gather` returns."""
         return len(self.pieces), self.pieces[0].size
 
+    @cached_property
+    def keys(self) -> list[str]:
+        """The name under which the size and the norm of each piece are reported."""
+        return [piece.name for piece in self.pieces]
+
+    @cached_property
+    def leg_bytes(self) -> tuple[int, int, int]:
+        """Size of this batch's part of each leg, in bytes."""
+        return self.codec.leg_bytes(self.shape)
+
+    def compute_leg(self, leg: int, read: Read, previous: Buffer, seed: bytes) -> bytes:
+        """Return this batch's part of leg 1, 2 or 3, given its part of the previous leg."""
+        if leg == 1:
+            return self.codec.sketch(read(self), seed)
+        answer = self.codec.encode if leg == 2 else self.codec.reply
+        return answer(read(self), previous, seed)
+
     def gather(self, tensors: Mapping[str, Tensor]) -> Tensor:
         """Return a copy of the pieces, with one piece per row."""
-        return torch.stack([piece.view(tensors[piece.name]).flatten() for piece in self.pieces])
+        return torch.stack([self.read_piece(at, tensors[each.name]).flatten() for at, each in enumerate(self.pieces)])
+
+    def read_piece(self, index: int, tensor: Tensor) -> Tensor:
+        """Return the values of a piece in its weight, or in the gradient of that weight."""
+        return self.pieces[index].view(tensor)
+
+    def add_piece_(self, index: int, tensor: Tensor, row: Tensor, factor: float, scratch: Scratch | None) -> None:
+        """Add `factor` times the delta of a piece to its weight. Only buffer 1 of `scratch` may be used."""
+        target = self.pieces[index].view(tensor)
+        target.add_(row.view_as(target), alpha=factor)
 
 
 @dataclass(frozen=True)
@@ -52,23 +85,28 @@ class ExchangeLayout:
 
     @cached_property
     def sizes(self) -> Counter[str]:
-        """Number of exchanged elements of each tensor, keyed by name."""
+        """Number of exchanged elements for each of the `Batch.keys`."""
         sizes = Counter[str]()
         for batch in self.batches:
-            for piece in batch.pieces:
-                sizes[piece.name] += piece.size
+            for key in batch.keys:
+                sizes[key] += batch.shape[1]
         return sizes
+
+    @cached_property
+    def sliced(self) -> ExchangeLayout:
+        """The layout without the projected batches. Unlike those, it is a representative sample of the model."""
+        return ExchangeLayout([batch for batch in self.batches if not batch.is_projected])
 
     @cached_property
     def leg_bytes(self) -> tuple[int, ...]:
         """Size of each of the three legs in bytes."""
-        return tuple(map(sum, zip(*(batch.codec.leg_bytes(batch.shape) for batch in self.batches), strict=True)))
+        return tuple(map(sum, zip(*(batch.leg_bytes for batch in self.batches), strict=True)))
 
     def split(self, leg: int, payload: Buffer) -> Iterator[tuple[Batch, memoryview]]:
         """Yield each batch together with its part of leg 1, 2 or 3."""
         rest = memoryview(payload)
         for batch in self.batches:
-            size_bytes = batch.codec.leg_bytes(batch.shape)[leg - 1]
+            size_bytes = batch.leg_bytes[leg - 1]
             yield batch, rest[:size_bytes]
             rest = rest[size_bytes:]
 
@@ -111,7 +149,7 @@ class SlicedModel:
 
 
 class DeltaSample:
-    """Some batches of a decoded delta, with at most `MAX_SAMPLE` elements. `Delta.add_` fills the sample.
+    """Some batches of a decoded delta, with at most `MAX_SAMPLE` elements of each kind. `Delta.add_` fills it.
 
     Args:
         layout: The layout of the delta.
@@ -121,28 +159,34 @@ class DeltaSample:
     def __init__(self, layout: ExchangeLayout, order: Sequence[int]) -> None:
         self._rows: list[tuple[Batch, Tensor]] = []
         self._chosen: set[int] = set()
-        size = 0
-        for index in order:
-            if size + math.prod(layout.batches[index].shape) > MAX_SAMPLE:
-                break
-            self._chosen.add(index)
-            size += math.prod(layout.batches[index].shape)
-        self._scale = len(layout.batches) / len(self._chosen)
+        self._scales: dict[bool, float] = {}
+        for is_projected in (False, True):
+            indices = [index for index in order if layout.batches[index].is_projected == is_projected]
+            totals = accumulate(math.prod(layout.batches[index].shape) for index in indices)
+            count = sum(total <= MAX_SAMPLE for total in totals)
+            self._chosen.update(indices[:count])
+            self._scales[is_projected] = len(indices) / max(1, count)
 
     def keep(self, index: int, batch: Batch, rows: Tensor) -> None:
         """Store the decoded rows of the layout's batch at `index`, if that batch has been chosen."""
         if index in self._chosen:
             self._rows.append((batch, rows))
 
-    def slope(self, weights: Tensors) -> float:
-        """Estimate the dot product of the delta and the weights' gradients. Returns NaN if there are no gradients."""
+    def slope(self, weights: Tensors, is_projected: bool = False) -> float:
+        """Estimate the dot product of the weights' gradients and the delta's slices, or its projected part.
+
+        Returns NaN if there are no gradients.
+        """
+        if not (scale := self._scales[is_projected]):
+            return 0.0
         products = [
-            torch.dot(row, piece.view(gradient.contiguous()).flatten())
+            torch.dot(row, batch.read_piece(index, gradient.contiguous()).flatten())
             for batch, rows in self._rows
-            for piece, row in zip(batch.pieces, rows, strict=True)
-            if (gradient := weights[piece.name].grad) is not None and not gradient.is_sparse
+            if batch.is_projected == is_projected
+            for index, row in enumerate(rows)
+            if (gradient := weights[batch.pieces[index].name].grad) is not None and not gradient.is_sparse
         ]
-        return self._scale * float(torch.stack(products).sum().detach()) if products else math.nan
+        return scale * float(torch.stack(products).sum().detach()) if products else math.nan
 
 
 class Delta:
@@ -156,7 +200,7 @@ class Delta:
         seed: The seed that was passed to the codec.
 
     Attributes:
-        norms: L2 norm of the delta of each tensor, keyed by name.
+        norms: L2 norm of the delta for each of the `Batch.keys`.
         distance: Estimated L2 distance between the two peers' weights on the exchanged slices.
 
     Raises:
@@ -173,14 +217,15 @@ class Delta:
         self.norms = dict.fromkeys(layout.sizes, 0.0)
         self.distance = 0.0
         for batch, part in layout.split(3, reply):
-            for piece, norm in zip(batch.pieces, batch.codec.norms(part, batch.shape), strict=True):
-                self.norms[piece.name] = math.hypot(self.norms[piece.name], norm)
-                self.distance = math.hypot(self.distance, norm / math.sqrt(batch.codec.captured))
+            for key, norm in zip(batch.keys, batch.codec.norms(part, batch.shape), strict=True):
+                self.norms[key] = math.hypot(self.norms[key], norm)
+                if not batch.is_projected:
+                    self.distance = math.hypot(self.distance, norm / math.sqrt(batch.codec.captured))
 
     @property
     def numel(self) -> int:
-        """Number of weights that the delta covers."""
-        return self.layout.sizes.total()
+        """Number of weights that the delta's slices cover."""
+        return self.layout.sliced.sizes.total()
 
     @property
     def norm(self) -> float:
@@ -218,14 +263,13 @@ class Delta:
                     raise
                 rows = self._decode(number, batch, part, torch.device("cpu"))
                 rows = scratch.like(rows).copy_(rows)
-            for piece, row in zip(batch.pieces, rows.unbind(), strict=True):
-                target = piece.view(weights[piece.name])
-                target.add_(row.view_as(target), alpha=factor)
+            for index, row in enumerate(rows.unbind()):
+                batch.add_piece_(index, weights[batch.pieces[index].name], row, factor, scratch)
 
     def _decode(self, number: int, batch: Batch, part: Buffer, device: torch.device) -> Tensor:
         if (rows := self._decoded.pop(number, None)) is None:
             rows = batch.codec.decode(part, batch.shape, self._seed, device)
-        for index, piece in enumerate(batch.pieces):
-            if piece.name in self._factors:
-                rows[index].mul_(self._factors[piece.name])
+        for index, key in enumerate(batch.keys):
+            if key in self._factors:
+                rows[index].mul_(self._factors[key])
         return rows

@@ -49,12 +49,12 @@ class Measurement(NamedTuple):
     Attributes:
         exchange: The exchange that produced the delta.
         sample: Part of the clipped delta.
-        slope_before: Derivative of the loss along the delta, before the delta was applied, or NaN if it is unknown.
+        slopes_before: The result of `_measure_slopes` before the delta was applied, or NaN if it is unknown.
     """
 
     exchange: Exchange
     sample: DeltaSample
-    slope_before: float
+    slopes_before: tuple[float, float]
 
 
 class DeltaQueue:
@@ -119,12 +119,12 @@ class DeltaQueue:
             if exchange.trust * unclipped_share >= MIN_COUNTED_SHARE:
                 replica.count_exchange(work, exchange.slices, self._slices)
             if sample is not None:
-                slope = math.nan
+                slopes = math.nan, math.nan
                 # An older gradient has already changed the weights from which the delta was computed.
                 if replica.state.step > step:
                     with SuppressOutOfMemory():
-                        slope = sample.slope(replica.state.weights)
-                self._measurements.append(Measurement(exchange, sample, slope))
+                        slopes = self._measure_slopes(sample)
+                self._measurements.append(Measurement(exchange, sample, slopes))
             self._stall_s += runtime.monotonic() - began_s
 
         return self._replica.queue.post(apply)
@@ -145,7 +145,7 @@ class DeltaQueue:
             self.fault = self.fault or error
 
     def _clip(self, exchange: Exchange) -> float:
-        """Clip a delta, and return the mean factor by which its elements have been multiplied."""
+        """Clip a delta, and return the mean factor by which the elements of its slices have been multiplied."""
         delta, model_rms = exchange.delta, exchange.model_norm / math.sqrt(self._size)
         trust = self._stats.trust
         clippers = [self._clipper]
@@ -157,12 +157,15 @@ class DeltaQueue:
         delta.scale_(factors)
         # A slow partner that is far away has yet to follow this peer. If this peer's radius grew first, it would be
         # pulled back to that partner, and lose its work.
-        is_far = delta.norm > FIRST_RADIUS * model_rms * math.sqrt(delta.layout.sizes.total())
+        sliced = delta.layout.sliced.sizes
+        is_far = math.hypot(*map(delta.norms.__getitem__, sliced)) > FIRST_RADIUS * model_rms * math.sqrt(
+            sliced.total()
+        )
         is_trailing = is_far and exchange.pull < MAX_SLOW_PULL and not self._replica.is_auxiliary
         if trust.is_trusted(exchange.partner) and not is_trailing:
             for clipper in clippers:
                 clipper.record(exchange.partner, delta.norms, delta.layout.sizes, model_rms)
-        return fmean(factors.values(), [delta.layout.sizes[name] for name in factors])
+        return fmean([factors[name] for name in sliced], sliced.values())
 
     # ------------------------------------------------------------------ on the training thread
 
@@ -179,17 +182,24 @@ class DeltaQueue:
         self._measurements.clear()
         self._stall_s += runtime.monotonic() - began_s
 
-    def _finish_measurement(self, exchange: Exchange, sample: DeltaSample, slope_before: float) -> None:
-        slope_after = sample.slope(self._replica.state.weights)
-        self._unmeasured = 0 if math.isfinite(slope_after) else self._unmeasured + 1
+    def _measure_slopes(self, sample: DeltaSample) -> tuple[float, float]:
+        """Return the slope of the loss along a delta's slices, and along its projected part."""
+        weights = self._replica.state.weights
+        projected = sample.slope(weights, is_projected=True)
+        return sample.slope(weights), projected if math.isfinite(projected) else 0.0
+
+    def _finish_measurement(self, exchange: Exchange, sample: DeltaSample, before: tuple[float, float]) -> None:
+        after = self._measure_slopes(sample)
+        self._unmeasured = 0 if math.isfinite(after[0]) else self._unmeasured + 1
         if self._unmeasured == MAX_UNMEASURED:
             logger.warning(
                 "harmful partners cannot be recognized, because the parameters have no finite dense gradients "
                 "after the optimizer's step; clear the gradients only after step(), or use an invitation-only run"
             )
-        is_partial = not math.isfinite(slope_before)
-        slope = slope_after if is_partial else (slope_before + slope_after) / 2
-        if math.isfinite(slope):
-            benefit = -exchange.sign * slope / exchange.sweeps / (AUXILIARY_BENEFIT if exchange.is_auxiliary else 1.0)
-            effect = Effect(benefit, exchange.sweeps, exchange.pull, self._replica.state.step, is_partial)
+        is_partial = not math.isfinite(before[0])
+        slopes = after if is_partial else [(one + other) / 2 for one, other in zip(before, after, strict=True)]
+        if math.isfinite(slopes[0]):
+            expected = AUXILIARY_BENEFIT if exchange.is_auxiliary else 1.0
+            benefit, projected = (-exchange.sign * slope / exchange.sweeps / expected for slope in slopes)
+            effect = Effect(benefit, exchange.sweeps, exchange.pull, self._replica.state.step, is_partial, projected)
             self._effects.append((exchange.partner, effect))

@@ -27,6 +27,7 @@ class Exchange:
         is_relayed: Whether the stream passes through a relay, or None if this peer is the responder.
         is_local: Whether the stream stays on the local network. Until it has been dialed, that is an expectation.
         slices: The slices that no other exchange may use: at first some of the offered ones, then the agreed ones.
+        projections: The same for the groups of projected matrices (see `peer.averaging.projection`).
         sweeps: Fraction of the model that the agreed slices contain.
         size: Number of weights that the agreed slices contain.
         revision: The revision of the state that the delta is computed for (see `ReplicaStatus.revision`).
@@ -53,6 +54,7 @@ class Exchange:
     is_relayed: bool | None = None
     is_local: bool = False
     slices: Sequence[int] = ()
+    projections: Sequence[int] = ()
     sweeps: float = 0.0
     size: int = 0
     revision: int = 0
@@ -168,5 +170,6 @@ class Exchange:
             exchange_id=self.exchange_id.hex(),
             allowance_bits_per_s=allowance_bits_per_s,
             is_relayed=self.is_relayed,
+            projections=len(self.projections),
             is_local=self.is_local,
         )

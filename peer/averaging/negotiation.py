@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from peer.averaging.projection import GROUPS
 from peer.errors import ProtocolError, Refusal, refusal_from_peer
 from peer.net.records.summary import StateSummary, check_lag, check_partner
 from peer.net.records.token_count import MIN_WORK_WEIGHT
@@ -74,6 +75,8 @@ def _find_fault(offer: Offer, slices: int) -> str | None:
         return "the summary has no init_hash"
     if not _is_subset(offer.slices, range(slices)) or not 0 < offer.max_slices <= len(offer.slices):
         return f"it must list at least max_slices distinct slices from 0 to {slices - 1}"
+    if not _is_subset(offer.projections, range(GROUPS)):
+        return f"it must list distinct projections from 0 to {GROUPS - 1}"
     return None
 
 
@@ -83,6 +86,8 @@ def check_answer(offer: Offer, answer: Answer) -> Refusal | None:
         return refusal_from_peer(answer.reason, answer.detail)
     if len(answer.slices) > offer.max_slices or not _is_subset(answer.slices, offer.slices):
         return Refusal("malformed", "the answer is malformed: it lists slices that were not offered")
+    if len(answer.projections) > len(answer.slices) or not _is_subset(answer.projections, offer.projections):
+        return Refusal("malformed", "the answer is malformed: it lists projections that were not offered")
     if answer.one_bit and not (offer.one_bit and answer.swapped):
         return Refusal("malformed", "the answer is malformed: it selects a codec that was not offered")
     return None

@@ -2,6 +2,9 @@
 
 A slice takes part in only one exchange at a time, so concurrent exchanges are independent. Only an auxiliary peer
 shares a slice among several exchanges, each of which moves it by a small part of the way.
+
+A group of projected matrices is held in the same way. A weight is thus moved by at most one slice and one projection at
+a time. Together they may overshoot the mean, but they cannot increase the distance between two peers.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from collections.abc import Iterator, Sequence
 
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.exchange import Exchange
+from peer.averaging.projection import GROUPS
 from peer.averaging.slices import SliceOrder
 from peer.averaging.trust import PartnerTrust
 from peer.errors import Refusal
@@ -82,6 +86,7 @@ class OpenExchanges:
         self._random = generator
         self._exchanges: list[Exchange] = []
         self._order = SliceOrder(slices)
+        self._projection_order = SliceOrder(GROUPS)
 
     def __iter__(self) -> Iterator[Exchange]:
         return iter(self._exchanges)
@@ -128,6 +133,7 @@ class OpenExchanges:
         if self._trust.is_trusted(exchange.partner):
             exchange.held_until_s += max(MIN_HOLD_S, self._replica.status.round_s)
             self._order.record(exchange.slices)
+            self._projection_order.record(exchange.projections)
 
     def evict_stalled(self) -> None:
         """If all slots are taken, abort the oldest exchange that no longer holds its slices."""
@@ -140,6 +146,10 @@ class OpenExchanges:
         """Return the slices that no exchange holds and that have no pending delta, least recently exchanged first."""
         held = {index for each in self._holding if each not in except_for for index in each.slices}
         return self._order.stalest(held)
+
+    def free_projections(self) -> list[int]:
+        """Return the groups of projected matrices that are free, like `free_slices`."""
+        return self._projection_order.stalest({index for each in self._holding for index in each.projections})
 
     def shareable_slices(self, pull: float) -> set[int]:
         """Return the slices that are free, or that can take part in another exchange with the given pull."""

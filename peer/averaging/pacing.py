@@ -166,6 +166,7 @@ class Pacer:
         download: The estimate of the download bandwidth from auxiliary peers. The caller adds the measurements.
         useful_sweep_s: The duration of a sweep below which this peer gains almost nothing. It limits the peer's own
             offers, but not those of thinner partners, which still gain. The caller keeps it up to date.
+        slice_bytes: The recent mean cost of a slice, including the projections that have accompanied it.
         min_slices: Number of slices that this peer saves up for before it makes an offer.
     """
 
@@ -175,9 +176,8 @@ class Pacer:
         self.useful_sweep_s = 0.0
         self.download = BandwidthEstimator()
         self._budget = budget
-        self._slice_bytes = slice_bytes
+        self.slice_bytes = slice_bytes
         self.min_slices = math.ceil(MIN_EXCHANGE_BYTES / slice_bytes)
-        self._min_bytes = self.min_slices * slice_bytes
         self._balance_bytes = self._min_bytes
         self._now_s = now_s
         self._next_offer_s = now_s
@@ -191,7 +191,7 @@ class Pacer:
     @property
     def sweep_s(self) -> float:
         """Time in which the allowance pays for exchanging the whole model once, in seconds."""
-        return 8 * self._slice_bytes * self.slices / self.allowance
+        return 8 * self.slice_bytes * self.slices / self.allowance
 
     @property
     def idle_allowance(self) -> float:
@@ -201,7 +201,7 @@ class Pacer:
     @property
     def idle_sweep_s(self) -> float:
         """The same as `sweep_s` for `idle_allowance`."""
-        return 8 * self._slice_bytes * self.slices / self.idle_allowance
+        return 8 * self.slice_bytes * self.slices / self.idle_allowance
 
     @property
     def is_allowance_known(self) -> bool:
@@ -243,7 +243,7 @@ class Pacer:
         therefore shrink as the free slices run out.
         """
         period_s = max(self._interval_s, OFFER_ROUND_TRIPS * rtt_s)
-        count = self._bytes_in(period_s) / self._slice_bytes * free_slices / self.slices
+        count = self._bytes_in(period_s) / self.slice_bytes * free_slices / self.slices
         if self._useful_slice_s:
             count = min(count, self._interval_s / self._useful_slice_s)
         return min(free_slices, max(self.min_slices, math.ceil(count)))
@@ -272,7 +272,7 @@ class Pacer:
 
     def refill_s(self, is_early: bool) -> float:
         """Return the time until the debt is paid off and this peer can accept a slice, in seconds."""
-        needed_bytes = max(0.0, self._slice_bytes - self._credit_bytes(is_early))
+        needed_bytes = max(0.0, self.slice_bytes - self._credit_bytes(is_early))
         return max(0.0, needed_bytes - self._balance_bytes) / self._bytes_in(1.0)
 
     def record_offer(self, accepted_slices: int = 0) -> None:
@@ -289,8 +289,16 @@ class Pacer:
     @property
     def _useful_slice_s(self) -> float:
         """Time between two slices that this peer offers at the useful rate, or 0 if the allowance is lower."""
-        slice_s = min(self.useful_sweep_s / self.slices, 8 * self._slice_bytes / CHEAP_BITS_PER_S)
+        slice_s = min(self.useful_sweep_s / self.slices, 8 * self.slice_bytes / CHEAP_BITS_PER_S)
         return 2 * slice_s if slice_s * self.slices > self.sweep_s else 0.0
+
+    def record_cost(self, slice_bytes: float, slices: int) -> None:
+        """Record the cost per slice of an accepted exchange. The mean covers about one sweep."""
+        self.slice_bytes += (slice_bytes - self.slice_bytes) * slices / self.slices
+
+    @property
+    def _min_bytes(self) -> float:
+        return self.min_slices * self.slice_bytes
 
     def _credit_bytes(self, is_early: bool) -> float:
         return (-1 if is_early else 1) * max(self._min_bytes, self._bytes_in(self._interval_s))
@@ -299,7 +307,7 @@ class Pacer:
         return self.allowance * seconds / 8
 
     def _slices(self, size_bytes: float) -> int:
-        return max(0, math.floor(size_bytes / self._slice_bytes + 1e-9))
+        return max(0, math.floor(size_bytes / self.slice_bytes + 1e-9))
 
 
 class Pacers:

@@ -26,9 +26,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum
 
-from torch import Tensor
-
-from peer.averaging.delta import Batch, Delta, ExchangeLayout
+from peer.averaging.delta import Delta, ExchangeLayout, Read
 from peer.averaging.pacing import ArrivalTimer
 from peer.errors import ProtocolError, Refusal, refusal_from_peer
 from peer.net.ledbat import MAX_FRAME_BYTES
@@ -88,9 +86,6 @@ MESSAGE_EVENTS = {event.value: event for event in Event if event not in (Event.C
 
 ACK_S = 0.5
 """Interval between acknowledgments while a leg is arriving. They distinguish a slow transfer from a lost connection."""
-
-Read = Callable[[Batch], Tensor]
-"""Callable that returns `Batch.gather` of this peer's current weights."""
 
 
 class ExchangeProtocol:
@@ -180,11 +175,7 @@ class ExchangeProtocol:
         for batch, previous in self.layout.split(max(1, leg - 1), self._legs[-1] if self._legs else b""):
             if self.ended:
                 return
-            if leg == 1:
-                parts.append(batch.codec.sketch(read(batch), self._seed))
-            else:
-                answer = batch.codec.encode if leg == 2 else batch.codec.reply
-                parts.append(answer(read(batch), previous, self._seed))
+            parts.append(batch.compute_leg(leg, read, previous, self._seed))
         payload = b"".join(parts)
         self._add_leg(payload)
         self._outgoing = memoryview(payload)

@@ -40,6 +40,7 @@ class Effect(NamedTuple):
         step: Number of inner steps that this peer had taken at the time of the measurement.
         is_partial: Whether only the gradient after the delta was available. An honest partner then has a benefit of
             about 0, because the peer has moved to the minimum along the delta.
+        projected_benefit: The further decrease that is due to the delta's projected part, in the unit of `benefit`.
     """
 
     benefit: float
@@ -47,6 +48,7 @@ class Effect(NamedTuple):
     pull: float
     step: int
     is_partial: bool = False
+    projected_benefit: float = 0.0
 
 
 @dataclass
@@ -56,6 +58,8 @@ class PartnerScore:
     Attributes:
         excess: Sum of x, the weighted benefit above the threshold.
         excess_squares: Sum of x².
+        projected_benefit: Sum of y, the weighted benefit of the projected part.
+        total_squares: Sum of (x + y)².
         benefit: Sum of the weighted benefits.
         weight: Sum of the weights, each of which is the product of a delta's size in sweeps and its pull.
         suspicion: See `MAX_SUSPICION`.
@@ -72,11 +76,19 @@ class PartnerScore:
     suspected_since_step: int = 0
     is_reported: bool = False
     measured_sweeps: float = 0.0
+    projected_benefit: float = 0.0
+    total_squares: float = 0.0
 
     @property
     def score(self) -> float:
-        """The z-statistic, which is about normal with unit variance if the benefit equals the threshold."""
-        return self.excess / math.sqrt(self.excess_squares) if self.excess_squares else 0.0
+        """The z-statistic, which is about normal with unit variance if the benefit equals the threshold.
+
+        Projections can only lower it. They add much benefit, but some honest partners rarely take part in them.
+        """
+        sliced = self.excess / math.sqrt(self.excess_squares) if self.excess_squares else 0.0
+        if self.projected_benefit >= 0 or not self.total_squares:
+            return sliced
+        return min(sliced, (self.excess + self.projected_benefit) / math.sqrt(self.total_squares))
 
     @property
     def mean_benefit(self) -> float:
@@ -86,7 +98,7 @@ class PartnerScore:
     @property
     def is_harmful(self) -> bool:
         """Whether the deltas have raised the loss on average."""
-        return self.mean_benefit < -TOLERANCE
+        return bool(self.weight) and (self.benefit + self.projected_benefit) / self.weight < -TOLERANCE
 
     @property
     def is_new(self) -> bool:
@@ -101,6 +113,9 @@ class PartnerScore:
         excess = weight * (effect.benefit + TOLERANCE - expected)
         self.excess = decay * self.excess + excess
         self.excess_squares = decay**2 * self.excess_squares + excess**2
+        projected = weight * effect.projected_benefit
+        self.projected_benefit = decay * self.projected_benefit + projected
+        self.total_squares = decay**2 * self.total_squares + (excess + projected) ** 2
         self.benefit = decay * self.benefit + weight * effect.benefit
         self.weight = decay * self.weight + weight
         self.measured_sweeps += effect.sweeps

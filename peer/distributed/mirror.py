@@ -20,9 +20,9 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from peer.distributed.job import Job
 from peer.distributed.replication import broadcast_tensor
 from peer.errors import ConfigError, OutOfMemory
+from peer.replica.fingerprinting import fold_frozen
 from peer.replica.frozen import MAX_TENSORS, sample_signs
 from peer.replica.model_checks import check_unchanged
-from peer.replica.projection import fold_frozen
 from peer.replica.state import State, Tensors, is_out_of_memory, size_of, state_of
 from peer.system.progress import activity
 from peer.system.units import size

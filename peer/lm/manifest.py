@@ -39,7 +39,7 @@ from peer.lm.optim.config import InnerConfig
 from peer.net.records.token_count import MIN_ROUNDS
 from peer.replica.state import hash_tensors
 from peer.run.amendment import UNLIMITED_ROUNDS
-from peer.run.definition import OMITTED, RESTRICTED, FetchFile, OuterConfig, Run
+from peer.run.definition import OMITTED, RANK_DIVISOR, RESTRICTED, FetchFile, OuterConfig, Run
 from peer.run.schedule import ScheduleConfig
 from peer.system import files, toml
 from peer.system.home import RUN_FILE, Home
@@ -314,6 +314,7 @@ class Manifest(Run):
         serve_base: bool | None = None,
         load_in_4bit: bool = False,
         base: Path | None = None,
+        exchange_rank: int | None = None,
     ) -> Manifest:
         """Build a manifest from the command-line options of the same names. `rank` is the value of --lora.
 
@@ -333,9 +334,12 @@ class Manifest(Run):
                 else cls.from_weights(init, model, rank, serve_base, load_in_4bit, base)
             )
             manifest = preset if inner is None else preset.with_optimizer(inner)
+            if exchange_rank is not None:
+                manifest = replace(manifest, exchange=replace(manifest.exchange, rank=exchange_rank))
         else:
             manifest = cls._load_matching(run, model, inner, init)
         manifest.check_lora(rank, load_in_4bit)
+        manifest.check_exchange_rank(exchange_rank)
         manifest.check_serving(serve_base)
         if init is not None:
             lora = manifest.lora
@@ -370,6 +374,21 @@ class Manifest(Run):
             )
         if rank and rank != (self.lora and self.lora.rank):
             raise ConfigError(f"run {self.name} does not use --lora {rank}; omit --lora, or use a new --home")
+
+    def check_exchange_rank(self, rank: int | None) -> None:
+        """Raise `ConfigError` if --exchange-rank was given and contradicts this run."""
+        if rank not in (None, self.exchange_rank):
+            raise ConfigError(
+                f"all peers of run {self.name} exchange at rank {self.exchange_rank}; omit --exchange-rank, or create "
+                "a new run with --model and a new --home"
+            )
+
+    @property
+    def exchange_rank(self) -> int:
+        """See `Run.exchange_rank`. The projection is the default where docs/results.md shows that it helps."""
+        if self.exchange.rank is None and self.inner.optimizer in ("adamw", "lordo") and not self.is_pretrained:
+            return self.inner.rank or self.shape.width // RANK_DIVISOR
+        return super().exchange_rank
 
     def check_serving(self, serve_base: bool | None) -> None:
         """Raise `ConfigError` if --serve-base or --no-serve-base was given and contradicts this run."""

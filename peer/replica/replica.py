@@ -27,6 +27,8 @@ from peer.net.records.summary import StateSummary, WeightsStatus
 from peer.net.records.token_count import MAX_TOKENS, bound_speeds
 from peer.net.records.validation import Validation
 from peer.net.records.work_counter import WorkCounter
+from peer.replica.bases import Bases
+from peer.replica.fingerprinting import find_frozen, project_frozen, project_weights
 from peer.replica.outer_rule import (
     MAX_SPEED_RATIO,
     OUTER_STEPS_PER_LAG,
@@ -37,7 +39,6 @@ from peer.replica.outer_rule import (
     adapt,
 )
 from peer.replica.outer_step import local_update_norm, momentum_of, outer_step
-from peer.replica.projection import find_frozen, project_frozen, project_weights
 from peer.replica.round_clock import RoundClock
 from peer.replica.scratch import Scratch
 from peer.replica.state import (
@@ -128,6 +129,7 @@ class Replica:
         sweep_s: Time in which this peer exchanges the whole model once, in seconds, or infinity.
         useful_sweep_s: The time below which faster sweeps gain almost nothing, at most a round, or 0 if it is unknown.
         outer: The gain, lag and learning rate multiplier that are currently in effect.
+        bases: The bases in which exchanges project the matrices.
         is_auxiliary: Whether this is a `peer.replica.auxiliary.AuxiliaryReplica`.
     """
 
@@ -160,6 +162,7 @@ class Replica:
         state.origin = project_weights(state.weights)
         state.anchor = {name: self._place("anchor", name, each.detach()) for name, each in state.weights.items()}
         self._scratch = Scratch(state.weights)
+        self.bases = Bases(state.weights, run.exchange_rank)
         self.weights_status: WeightsStatus = "initial" if run.init_hash in ("", state.init_hash) else "missing"
         self.revision = 0
         self._last_allowed_round = 0
@@ -466,6 +469,8 @@ class Replica:
             if hasattr(self.optimizer, "end_round"):
                 with SuppressOutOfMemory():
                     self.optimizer.end_round(self._local_update)
+        with SuppressOutOfMemory():
+            self.bases.update(self._local_update, self.optimizer)
         norm = math.nan
         with SuppressOutOfMemory():
             norm = local_update_norm(state)

@@ -58,6 +58,9 @@ _NAME = toml.match("[A-Za-z0-9][A-Za-z0-9._-]{0,63}", "1 to 64 letters, digits, 
 
 logger = logging.getLogger(__name__)
 
+RANK_DIVISOR = 12
+"""The default rank of a basis is a width divided by this number, so a width of 768 gives rank 64."""
+
 
 @dataclass(frozen=True)
 class ExchangeConfig:
@@ -67,6 +70,9 @@ class ExchangeConfig:
         per_round: Maximum number of exchanges per peer per round, or 0 to disable exchanges. The bandwidth determines
             how much of the model each exchange covers.
         codec: "modulo" uploads 2.5 bits per exchanged weight. "none" uploads 32 bits and is exact.
+        rank: If positive, exchanges also average whole matrices in a basis of this rank, which is LoRDO's or is found
+            in the same way. See `peer.averaging.projection`. Try a twelfth of the model's width with AdamW or LoRDO,
+            and 0 with Muon. In a run of the library, the default is 0.
         max_lag: Maximum number of rounds by which two peers may differ and still average their weights.
         equal_weights: Whether to weight all peers equally when averaging, instead of favoring fast ones. Slow peers
             keep their higher learning rate, so their data counts for more. Enable this option if slow peers have data
@@ -84,6 +90,7 @@ class ExchangeConfig:
 
     per_round: Annotated[int, Field(ge=0, le=1000)] = 64
     codec: Literal["modulo", "none"] = "modulo"
+    rank: Annotated[int, Field(ge=0, le=2**16)] | None = None
     max_lag: Annotated[int, Field(ge=0, le=10**6)] = 5
     equal_weights: bool = False
     max_speed: Annotated[float, Field(ge=1e-6, le=1e15)] | None = None
@@ -239,6 +246,11 @@ class Run:
         It comes with the definition, so no peer can withhold it. An amendment can only correct it.
         """
         return amendment.start_s or int(self.signature[2 * SIGNATURE_BYTES :] or "0", 16)
+
+    @property
+    def exchange_rank(self) -> int:
+        """The rank in which exchanges project matrices, or 0 if they do not."""
+        return self.exchange.rank or 0
 
     def max_speed(self, amendment: Amendment) -> float:
         """Return the most work per second that is believed of one peer, which may be infinite."""

@@ -1,8 +1,9 @@
 """Check the blocks that a donor has sent against the other holders of the same model.
 
 Once blocks have arrived, the joiner chooses a seed and asks several *witnesses* for a random projection of the same
-blocks (see `peer.replica.projection`). A projection preserves distances, so it reveals a change to any single weight,
-and the donor could not know the seed. The blocks are kept unless they lie far outside the majority of the witnesses.
+blocks (see `peer.replica.fingerprinting`). A projection preserves distances, so it reveals a change to any single
+weight, and the donor could not know the seed. The blocks are kept unless they lie far outside the majority of the
+witnesses.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from peer.membership.quorum import count_votes
 from peer.net.records.fingerprint import SIZE, Projection, parse_projection
 from peer.net.records.member import Member
 from peer.net.wire.peer_pb2 import Message, WitnessRequest, WitnessResponse
-from peer.replica.projection import project_weights
+from peer.replica.fingerprinting import project_weights
 from peer.statesync.blocks import BlockLayout, BlockValues
 from peer.statesync.state_file import StateFile
 from peer.system import runtime

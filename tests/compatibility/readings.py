@@ -37,7 +37,7 @@ from peer.net.join_link import JoinLink
 from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.net.wire.peer_pb2 import DESCRIPTOR, AmendmentUpdate, Message
 from peer.replica.checkpoints import checkpoint, checkpoint_list
-from peer.replica.projection import project_frozen, project_weights
+from peer.replica.fingerprinting import project_frozen, project_weights
 from peer.replica.state import State, Tensors, hash_model, hash_tensors, shapes_of
 from peer.run.amendment_store import AmendmentStore
 from peer.run.invitations import invite

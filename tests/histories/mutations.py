@@ -15,7 +15,7 @@ from peer.node.health import HealthMonitor
 from peer.node.node import Node
 from peer.node.verdict import Outcome, Verdict
 from peer.replica import replica
-from peer.replica.projection import project_weights
+from peer.replica.fingerprinting import project_weights
 from peer.replica.state import State, Tensors
 from peer.statesync import replacement, server, witnesses
 from peer.system.error_alarm import ErrorAlarm

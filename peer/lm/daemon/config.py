@@ -33,7 +33,19 @@ REMEMBERED = (
 )
 """Options of `peer join` that are saved in config.toml and reused the next time the peer starts."""
 
-_RUN_OPTIONS = ("run", "link", "model", "inner", "lora", "load_in_4bit", "serve_base", "tokens", "epochs", "duration")
+_RUN_OPTIONS = (
+    "run",
+    "link",
+    "model",
+    "inner",
+    "exchange_rank",
+    "lora",
+    "load_in_4bit",
+    "serve_base",
+    "tokens",
+    "epochs",
+    "duration",
+)
 
 LocalPath = Annotated[Path, BeforeValidator(toml.from_text(files.expand_user))]
 TokenCount = Annotated[int, Field(ge=1, le=MAX_TOKENS), BeforeValidator(toml.from_text(units.parse_count))]
@@ -61,6 +73,7 @@ class Config(SwarmConfig):
         serve_base: Whether the peers of a new LoRA run serve its base model. By default, gated and private models on
             the Hub are not served.
         inner: Inner optimizer to use instead of the preset's optimizer.
+        exchange_rank: The `ExchangeConfig.rank` of a new run.
         data: Data sources to train on instead of the run's corpus.
         tokens: Length of a new run in tokens.
         epochs: Length of a new run in passes over its corpus.
@@ -86,6 +99,7 @@ class Config(SwarmConfig):
     load_in_4bit: bool = False
     serve_base: bool | None = None
     inner: OptimizerName | None = None
+    exchange_rank: Annotated[int, Field(ge=0, le=2**16)] | None = None
     data: Annotated[tuple[str, ...], BeforeValidator(toml.as_tuple)] = ()
     tokens: TokenCount | None = None
     epochs: Epochs | None = None

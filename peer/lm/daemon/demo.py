@@ -89,7 +89,7 @@ def fall_back_to_demo(config: Config, options: Mapping[str, Any]) -> Config:
         f"The demo is a separate run in '{demo.path}', which you can delete afterwards.\n"
         f"For the real run, repeat this command when the Hub is reachable, or pass local text with --data.\n{rule}"
     )
-    config = replace(config, tokens=None, epochs=None, duration=None)
+    config = replace(config, tokens=None, epochs=None, duration=None, exchange_rank=None)
     return replace(config, home=demo.path, run=demo.manifest, data=(), inner=None, compile=bool(config.compile))
 
 

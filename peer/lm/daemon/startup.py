@@ -144,6 +144,7 @@ def requested_run(config: Config) -> Manifest:
         config.serve_base,
         config.load_in_4bit,
         config.base,
+        config.exchange_rank,
     )
 
 
@@ -177,6 +178,7 @@ def _hash_request(config: Config) -> str:
 
     request = [resolve(config.model), config.inner, config.init and config.init.name]
     request += [config.lora] if config.lora else []
+    request += [] if config.exchange_rank is None else [{"rank": config.exchange_rank}]
     request += ["4bit"] if config.load_in_4bit else []
     request += [config.length] if any(config.length) else []
     if config.run is not None:
@@ -204,6 +206,7 @@ def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tu
             run = _organize(config, complete_run(config, run), home)
     _check_length(config, run, home)
     run.check_lora(config.lora, config.load_in_4bit)
+    run.check_exchange_rank(config.exchange_rank)
     if config.link is not None:
         _check_link(config.link, run, home)
     if not is_new and (owner := _stored_run(home)).run_id != run.run_id:

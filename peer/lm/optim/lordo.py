@@ -23,18 +23,16 @@ All other weights (embeddings, output head, normalization gains, biases and stac
 
 from __future__ import annotations
 
-import hashlib
-import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from peer.lm.optim.adamw import MatrixOptimizer
 from peer.lm.optim.config import InnerConfig
+from peer.replica.bases import initial_basis, next_basis, project
 from peer.replica.orthogonalization import as_wide
 from peer.replica.state import Tensors
 
@@ -83,7 +81,7 @@ def low_rank_step(weight: Tensor, gradient: Tensor, state: Mapping[str, Tensor],
     first = state["exp_avg"]
     second = state["exp_avg_sq"]
     step = int(state["step"])
-    low = _project(basis, gradient)
+    low = project(basis, gradient)
     first.lerp_(low, 1 - inner.beta1)
     second.mul_(inner.beta2).addcmul_(low, low, value=1 - inner.beta2)
     root = (second / (1 - inner.beta2**step)).sqrt_().add_(inner.epsilon)
@@ -109,28 +107,6 @@ def _full_rank_scale(gradient: Tensor, low: Tensor, epsilon: float) -> Tensor:
     return torch.where(left > len(gradient) * torch.finfo(gradient.dtype).eps * whole, 1 / (rms + epsilon), 0)
 
 
-def initial_basis(shape: Shape, seed: int, name: str) -> Tensor:
-    """Return a random orthonormal basis (p × r), which is identical on all peers of a run."""
-    digest = int.from_bytes(hashlib.sha256(name.encode()).digest()[:16], "little")
-    normal = np.random.Generator(np.random.PCG64([seed, digest])).standard_normal(shape)
-    return _orthonormal(torch.from_numpy(normal))
-
-
-def next_basis(update: Tensor, old: Tensor) -> Tensor:
-    """Return Q' = qr(Δ Δᵀ Q) for a local update Δ (p × q) and the old basis Q (p × r).
-
-    Before the QR decomposition, the old basis is added as an extra term, weighted by the square root of the machine
-    epsilon. This term supplies the missing directions if Δ is rank-deficient. If Δ is zero or not finite, a copy of the
-    old basis is returned.
-    """
-    low = _project(old, update)
-    size = float(low.norm())
-    if not 0 < size < math.inf:
-        return old.clone()
-    image = update @ (low / size).mT
-    return _orthonormal(image / image.norm() + torch.finfo(old.dtype).eps ** 0.5 * old)
-
-
 def rotate(state: Mapping[str, Tensor], basis: Tensor, inner: InnerConfig) -> None:
     """Replace the basis and express the moments in the new basis, modifying `state` in place.
 
@@ -148,19 +124,6 @@ def rotate(state: Mapping[str, Tensor], basis: Tensor, inner: InnerConfig) -> No
         first.copy_(turn @ first)  # This is the last allocation.
         second.copy_(turned.abs_().mul_(1 - inner.beta2**steps))
     state["basis"].copy_(basis)
-
-
-def _project(basis: Tensor, matrix: Tensor) -> Tensor:
-    """Return the projection QᵀM (r × q) of a matrix M onto the basis Q."""
-    # Avoid multiplying by a transposed view of the large matrix, which can take twice as long.
-    return basis.mT @ matrix if matrix.is_contiguous() else (matrix.mT @ basis).mT
-
-
-def _orthonormal(thin: Tensor) -> Tensor:
-    # Run on the CPU in double precision: the matrix is small, and not every accelerator supports QR decomposition.
-    # The result is made contiguous to match a restored checkpoint, since matmul rounding depends on the memory layout.
-    basis: Tensor = torch.linalg.qr(thin.to("cpu", torch.float64))[0].contiguous()
-    return basis.to(thin)
 
 
 # ---------------------------------------------------------------- state

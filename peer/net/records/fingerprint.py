@@ -1,7 +1,7 @@
 """A few hundred bytes from which the distance between two models can be estimated.
 
 A fingerprint is a random linear projection, which preserves distances up to about ±10% (Johnson and Lindenstrauss,
-1984). `peer.replica.projection` computes it.
+1984). `peer.replica.fingerprinting` computes it.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from torch import Tensor
 from peer.errors import ProtocolError
 from peer.net.records.fingerprint import MAX_FROZEN_DISTANCE, Fingerprint
 from peer.net.records.summary import StateSummary
-from peer.replica.projection import project_frozen, project_weights
+from peer.replica.fingerprinting import project_frozen, project_weights
 from peer.replica.state import Tensors
 
 SHAPES = {"embedding": (3000, 256), "matrix": (256, 1024), "first_norm": (256,), "second_norm": (256,), "scale": ()}
