@@ -22,6 +22,7 @@ _MODULES = {
     "Run": "peer.run.definition",
     "Swarm": "peer.swarm",
     "Optimizer": "peer.optimizer",
+    "LoRDO": "peer.lordo",
     "Scheduler": "peer.scheduler",
     "ShardSampler": "peer.sampler",
     "create_run": "peer.run.organizer",
@@ -35,6 +36,7 @@ _MODULES = {
 if TYPE_CHECKING:
     from peer import integrations as integrations
     from peer.errors import PeerError as PeerError
+    from peer.lordo import LoRDO as LoRDO
     from peer.node.config import SwarmConfig as SwarmConfig
     from peer.optimizer import Optimizer as Optimizer
     from peer.run.definition import ExchangeConfig as ExchangeConfig

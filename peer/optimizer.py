@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from peer.distributed.job_stepper import JobStepper
 from peer.distributed.rendezvous import find_rank, has_process_group
 from peer.errors import ConfigError
+from peer.lordo import LoRDO
 from peer.node.stepper import Progress as Progress
 from peer.node.stepper import Stateful, Stepper, StepperOptions
 from peer.replica.model_checks import (
@@ -123,6 +124,8 @@ class Optimizer(torch.optim.Optimizer):
         except BaseException as error:
             abort(swarm, error)
             raise
+        if isinstance(optimizer, LoRDO):
+            optimizer.update_interval = None  # Its bases now follow the local update of each round.
         self._load_guard = LoadGuard(model, lambda: not self.finished)
         self._notice_end()
         if swarm.has_run_ended:

@@ -31,6 +31,7 @@ parser.add_argument("shape", choices=["plain", "ddp", "fsdp", "unsynchronized"])
 parser.add_argument("--link")
 parser.add_argument("--timed", action="store_true", help="train until the run is amended, instead of for 30 steps")
 parser.add_argument("--adapter", action="store_true", help="freeze the base, and do not share it")
+parser.add_argument("--lordo", action="store_true", help="use LoRDO instead of AdamW")
 parser.add_argument("--timeout", type=float, default=200.0)
 parser.add_argument("--event", help="what the last rank does after its twelfth step")
 args = parser.parse_args()
@@ -107,7 +108,8 @@ if args.shape == "fsdp":
     for module in (*model.blocks, model):
         fully_shard(module, mesh=mesh)
 
-inner = torch.optim.AdamW([each for each in model.parameters() if each.requires_grad], lr=0.01)
+optimizer_class = peer.LoRDO if args.lordo else torch.optim.AdamW
+inner = optimizer_class([each for each in model.parameters() if each.requires_grad], lr=0.01)
 opt = peer.Optimizer(swarm, wrapped, inner, eval_fn=lambda: loss_of(-1, rank), share_frozen=not args.adapter)
 opt.register_state("data", batches := Batches(rank))
 while not opt.finished:

@@ -61,6 +61,16 @@ def test_a_lone_job_equals_a_plain_peer_across_a_restart(processes: Processes) -
     assert all(rerun.log(rank).count(f"one model: True, after batch {steps}") == 2 for rank in range(2))
 
 
+def test_lordo_trains_with_ddp_as_in_a_plain_peer_and_refuses_shards(processes: Processes) -> None:
+    for shape in ("plain", "ddp"):
+        start(processes, shape, "--lordo").succeed()
+    torch.testing.assert_close(final_model(processes, "ddp"), final_model(processes, "plain"), rtol=0, atol=2e-5)
+    assert saved_state(processes, "ddp").inner["basis"]
+    job = start(processes, "fsdp", "--lordo")
+    assert all(job.wait())
+    assert any("LoRDO needs whole matrices" in job.log(rank) for rank in range(len(job.ranks)))
+
+
 @pytest.mark.parametrize("options", [(), ("--adapter",)], ids=["full", "adapter"])
 def test_jobs_of_different_shapes_end_on_one_model_although_a_rank_is_killed(
     processes: Processes, options: tuple[str, ...]

@@ -10,6 +10,6 @@ If the method runs out of memory, training continues, so it must leave the state
 
 INNER_OPTIMIZERS = {
     "adamw": "peer.lm.optim.adamw:adamw",
-    "lordo": "peer.lm.optim.lordo:Lordo",
+    "lordo": "peer.lm.optim.lordo:lordo",
     "muon": "peer.lm.optim.muon:Muon",
 }

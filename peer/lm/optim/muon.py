@@ -7,9 +7,9 @@ from typing import Any
 
 import torch
 
-from peer.lm.optim.adamw import MatrixOptimizer
+from peer.lm.optim.adamw import adamw
 from peer.lm.optim.config import InnerConfig
-from peer.replica.orthogonalization import as_tall, batch_by_shape, orthogonalize
+from peer.replica.orthogonalization import as_tall, batch_by_shape, is_hidden_matrix, orthogonalize
 from peer.replica.precision import matmul_dtype
 from peer.replica.state import Tensors
 
@@ -17,7 +17,7 @@ MOMENTUM = 0.95
 """The default of `torch.optim.Muon`."""
 
 
-class Muon(MatrixOptimizer):
+class Muon(torch.optim.Optimizer):
     """The algorithm of `torch.optim.Muon`, combined with AdamW for all weights except the hidden matrices.
 
     This class does not use PyTorch's implementation, which processes one matrix at a time and always computes in
@@ -26,13 +26,22 @@ class Muon(MatrixOptimizer):
     """
 
     def __init__(self, weights: Tensors, inner: InnerConfig, seed: int = 0) -> None:
-        super().__init__(weights, inner, seed)
-        self.param_groups[0]["momentum"] = inner.momentum or MOMENTUM
+        super().__init__(list(weights.values()), {"lr": inner.lr})
+        matrices = {name: weight for name, weight in weights.items() if is_hidden_matrix(name, weight.shape)}
+        self._adamw = adamw({name: weight for name, weight in weights.items() if name not in matrices}, inner)
+        hidden = {"params": list(matrices.values()), "lr": inner.lr, "weight_decay": inner.weight_decay}
+        self.param_groups = [hidden | {"momentum": inner.momentum or MOMENTUM}, *self._adamw.param_groups]
 
-    def step_matrices(self, matrices: list[Any], lr: float) -> None:
-        """Take an orthogonalized momentum step on each matrix."""
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> None:  # type: ignore[override]
+        """Perform a single optimization step on every weight that has a gradient. Closures are not supported."""
+        # Reassign `state` and `param_groups`, because `load_state_dict` replaces both objects.
+        self._adamw.state = self.state
+        hidden, *self._adamw.param_groups = self.param_groups
+        self._adamw.step()
+        matrices = [each for each in hidden["params"] if each.grad is not None]
         for batch in batch_by_shape(dict(enumerate(matrices))):
-            self._step_batch([matrices[index] for index in batch], lr)
+            self._step_batch([matrices[index] for index in batch], hidden["lr"])
 
     def _step_batch(self, weights: list[Any], lr: float) -> None:
         """Update a batch of matrices that have the same shape up to a transposition."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import replace
+from dataclasses import asdict, replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -16,14 +16,9 @@ from transformers.pytorch_utils import Conv1D
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.optim.config import InnerConfig
-from peer.lm.optim.lordo import (
-    Lordo,
-    initial_basis,
-    low_rank_state,
-    low_rank_step,
-    next_basis,
-    rotate,
-)
+from peer.lm.optim.lordo import lordo
+from peer.lordo import low_rank_state, low_rank_step, rotate
+from peer.replica.bases import initial_basis, next_basis
 from peer.replica.checkpoints import checkpoint
 from peer.replica.orthogonalization import as_wide, is_hidden_matrix
 from tests.lm.local_training import (
@@ -34,6 +29,7 @@ from tests.lm.local_training import (
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 
 INNER = InnerConfig(optimizer="lordo", lr=0.01, rank=2, weight_decay=0.1)
+BETAS = INNER.beta1, INNER.beta2
 ATTENTION = "transformer.h.0.attn.c_attn.weight"
 P, Q, R = 8, 12, 3
 
@@ -56,9 +52,9 @@ def initial_state(basis: Tensor, columns: int = Q) -> dict[str, Tensor]:
     return {"step": torch.zeros(()), "basis": basis.clone(), "exp_avg": zero, "exp_avg_sq": zero.clone()}
 
 
-def take_step(weight: Tensor, gradient: Tensor, state: dict[str, Tensor], inner: InnerConfig, lr: float = 0.01) -> None:
+def take_step(weight: Tensor, gradient: Tensor, state: dict[str, Tensor], inner: InnerConfig) -> None:
     state["step"] += 1
-    low_rank_step(weight, gradient, state, inner, lr)
+    low_rank_step(weight, gradient, state, asdict(inner) | {"betas": BETAS, "eps": inner.epsilon})
 
 
 def span_distance(one: Tensor, other: Tensor) -> float:
@@ -203,7 +199,7 @@ def test_rotation_matches_ldadam(steps: int) -> None:
             centre = math.fsum(turn[row, k] * mean[k, column] for k in range(R))
             first[row, column] = math.fsum(turn[row, k] * state["exp_avg"][k, column] for k in range(R))
             second[row, column] = (1 - 0.95**steps) * abs(spread + centre**2)
-    rotate(state, new, INNER)
+    rotate(state, new, BETAS)
     assert close(state["exp_avg"], first)
     assert close(state["exp_avg_sq"], second)
     assert torch.equal(state["basis"], new)
@@ -212,14 +208,14 @@ def test_rotation_matches_ldadam(steps: int) -> None:
 def test_a_basis_of_the_same_span_re_expresses_the_momentum_exactly() -> None:
     state = after(5)
     whole = state["basis"] @ state["exp_avg"]
-    rotate(state, state["basis"] @ orthonormal(R, R, seed=9), INNER)
+    rotate(state, state["basis"] @ orthonormal(R, R, seed=9), BETAS)
     assert close(state["basis"] @ state["exp_avg"], whole)
 
 
 @pytest.mark.parametrize(("omega", "rank"), [(1.0, 2), (0.5, P)])
 def test_only_the_full_rank_term_leaves_the_span_of_the_first_basis(omega: float, rank: int) -> None:
     weight, goal = nn.Parameter(torch.zeros(P, Q)), noise(P, Q).float()
-    optimizer = Lordo({"h.0.wide.weight": weight}, replace(INNER, omega=omega, weight_decay=0.0), 0)
+    optimizer = lordo({"h.0.wide.weight": weight}, replace(INNER, omega=omega, weight_decay=0.0), 0)
     for _ in range(20):
         before = weight.detach().clone()
         for _ in range(4):
