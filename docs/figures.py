@@ -36,6 +36,12 @@ Result = Mapping[str, Any]
 
 Row = Mapping[str, Any]
 
+GASLOC_LOSSES = {
+    "8 peers": {"DiLoCo": 3.30, "GASLoC, two partners": 3.32, "GASLoC, one partner": 3.34, "DAdam, two partners": 3.48},
+    "16 peers": {"DiLoCo": 3.40, "GASLoC, two partners": 3.45, "GASLoC, one partner": 3.49},
+}
+"""Validation losses in the GASLoC paper (arXiv:2606.11081), for 134M parameters and 30 steps per round."""
+
 
 class Chart(NamedTuple):
     """A picture, which is saved under the name of its function, and the text that stands in for it."""
@@ -69,6 +75,50 @@ def grid(comparison: Result) -> str:
         | {key: row[key] or None for key in ("sweeps", "difference_percent")}
         for row in comparison["runs"]
     ]
+    return markdown(columns, rows)
+
+
+def gasloc(comparison: Result) -> str:
+    """Return the experiments of published.toml that follow the GASLoC paper."""
+    return _experiments([row for row in comparison["runs"] if not row["label"].startswith("LoRDO")])
+
+
+def lordo(comparison: Result) -> str:
+    """Return the experiments of published.toml that use LoRDO."""
+    return _experiments([row for row in comparison["runs"] if row["label"].startswith("LoRDO")])
+
+
+def _experiments(runs: Sequence[Row]) -> str:
+    """Compare each method's best run with its experiment's first method. Labels are "EXPERIMENT: METHOD, lr RATE"."""
+    experiments: dict[str, dict[str, dict[str, Row]]] = defaultdict(lambda: defaultdict(dict))
+    for run in runs:
+        experiment, method, rate = re.split(": |, lr ", run["label"])
+        experiments[experiment][method][rate] = run
+    rows = []
+    for experiment, methods in experiments.items():
+        published = GASLOC_LOSSES.get(experiment, {})
+        reference = None
+        for method, by_rate in methods.items():
+            loss, best = min((run["heldout_average"] or math.inf, rate) for rate, run in by_rate.items())
+            rates = [f"**{rate}**" if rate == best else rate for rate in by_rate]
+            row = {**by_rate[best], "method": method, "rates": ", ".join(rates)}
+            if reference is None:
+                reference = loss
+                row["experiment"] = experiment
+            else:
+                row["gap"] = loss / reference - 1
+                row["published"] = published[method] / published["DiLoCo"] - 1 if method in published else None
+            rows.append(row | {"sent_kb": row["bytes_per_round"] / 1000})
+    columns = {
+        "experiment": ("experiment", ""),
+        "method": ("method", ""),
+        "learning rates": ("rates", ""),
+        "tokens": ("tokens", ",.0f"),
+        "kB sent per peer and round": ("sent_kb", ",.0f"),
+        "validation loss": ("heldout_average", ".3f"),
+        "gap": ("gap", "+.1%"),
+        "gap in the paper": ("published", "+.1%"),
+    }
     return markdown(columns, rows)
 
 
@@ -249,6 +299,8 @@ def membership(report: Result) -> str:
 FIGURES: dict[str, Callable[..., str | Chart]] = {
     "table": table,
     "grid": grid,
+    "gasloc": gasloc,
+    "lordo": lordo,
     "speedups": speedups,
     "speedup_chart": speedup_chart,
     "nodes": nodes,

@@ -88,6 +88,22 @@ def test_a_swarm_is_compared_with_baselines_that_were_recorded_separately() -> N
     assert all(f">{each}<" in figures.speedup_chart(alone, swarm).svg for each in ("4.0", "2.0", "8.0"))
 
 
+def test_the_papers_methods_are_compared_at_their_best_learning_rates() -> None:
+    losses = {
+        "8 peers: DiLoCo, lr 1": 2.5,
+        "8 peers: DiLoCo, lr 2": 2.0,
+        "8 peers: GASLoC, one partner, lr 1": 2.1,
+        "8 peers: GASLoC, one partner, lr 2": None,
+        "LoRDO: peerloom, lr 1": 1.0,
+    }
+    runs = [{"label": label, "heldout_average": loss, "bytes_per_round": 7000} for label, loss in losses.items()]
+    assert figures.gasloc({"runs": runs}).splitlines()[2:] == [
+        "| 8 peers | DiLoCo | 1, **2** | 7 | 2.000 |  |  |",
+        "|  | GASLoC, one partner | **1**, 2 | 7 | 2.100 | +5.0% | +1.2% |",
+    ]
+    assert figures.lordo({"runs": runs}).splitlines()[2:] == ["| LoRDO | peerloom | **1** | 7 | 1.000 |"]
+
+
 def test_a_chart_is_a_file_that_can_be_out_of_date(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(figures.FIGURES, "bars", lambda result: figures.Chart(f"<svg>{result}</svg>", "Bars"))
     for folder in (RESULTS, figures.PICTURES):

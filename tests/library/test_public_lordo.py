@@ -132,7 +132,8 @@ def test_in_a_swarm_the_basis_changes_once_per_round_survives_a_restart_and_is_e
                 basis = opt.state[model.weight]["basis"].clone()
                 assert previous is None or torch.equal(basis, previous) == bool(step % 4)
                 previous = basis
-            assert torch.equal(swarm.node.replica.bases.current["weight"], basis)
+            assert swarm.node.components is not None
+            assert torch.equal(swarm.node.components.replica.bases.current["weight"], basis)
 
 
 @pytest.mark.parametrize("option", [{"lr": -1}, {"betas": (0.9, 1)}, {"omega": 0}, {"rank": 0.5}, {"eps": 0}])
