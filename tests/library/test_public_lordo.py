@@ -122,7 +122,7 @@ def test_training_continues_exactly_from_a_state_dict_and_from_a_copy() -> None:
 def test_in_a_swarm_the_basis_changes_once_per_round_survives_a_restart_and_is_exchanged(tmp_path: Path) -> None:
     run = peer.Run("lordo", rounds=9, inner_steps=4, exchange=peer.ExchangeConfig(rank=2))
     previous = None
-    for steps in (range(1, 6), range(6, 9)):
+    for steps in (range(1, 5), range(5, 9)):
         model = nn.Conv2d(4, 24, 3)
         with peer.Swarm(run, tmp_path, network=MemoryNetwork(MemoryHub(), "ann")) as swarm:
             opt = peer.Optimizer(swarm, model, make_lordo(model.named_parameters()))
