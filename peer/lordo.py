@@ -112,7 +112,7 @@ class LoRDO(torch.optim.Optimizer):
         self.state |= {
             weight: _initial_state(name, weight, group)
             for name, weight in _named_weights(group)
-            if weight.requires_grad and not is_lazy(weight) and _is_low_rank(name, weight, group)
+            if not (_is_frozen(weight) or is_lazy(weight)) and _is_low_rank(name, weight, group)
         }
         self.param_groups.append(group)
 
@@ -149,7 +149,7 @@ class LoRDO(torch.optim.Optimizer):
         for group in self.param_groups:
             for weight in group["params"]:
                 state = self.state.get(weight, {})
-                if "basis" in state and weight.requires_grad:
+                if "basis" in state and not _is_frozen(weight):
                     with _without_autocast(weight):
                         rotate(state, next_basis(as_wide_matrix(local_update(weight)), state["basis"]), group["betas"])
 
@@ -282,6 +282,11 @@ def _check_group(group: Group) -> None:
             "LoRDO needs whole matrices, but the parameters are DTensors; use DistributedDataParallel instead of "
             "fully_shard, or use AdamW"
         )
+
+
+def _is_frozen(weight: Tensor) -> bool:
+    """Return whether a weight is a frozen parameter. A plain tensor may have gradients that are assigned by hand."""
+    return isinstance(weight, torch.nn.Parameter) and not weight.requires_grad
 
 
 def _is_low_rank(name: str, weight: Tensor, group: Group) -> bool:

@@ -159,7 +159,7 @@ def state_sizes(inner: InnerConfig, shapes: Shapes) -> Sizes:
     Inner optimizer state that exists before the first step is classified as "resident". Such state is also used between
     steps, so it is never offloaded.
     """
-    weights = {name: torch.empty(shape, device="meta", requires_grad=True) for name, shape in shapes.items()}
+    weights = {name: torch.empty(shape, device="meta") for name, shape in shapes.items()}
     optimizer = inner.build(weights)
     resident = {name for name, weight in weights.items() if weight in optimizer.state}
     for weight in weights.values():
