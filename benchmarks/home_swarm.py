@@ -8,6 +8,8 @@ time. Requires Linux and root. Exits with 1 if the two speed-ups differ by more 
 The "thin" swarm is not simulated. It runs by gossip, and once more with half of the upload. Exits with 1 unless the
 idle upload gains a fifth over that run, or over the daemons of --baseline. With --auxiliary, it also runs with an
 auxiliary peer, and with one that is killed halfway.
+
+The "projection" swarm has four peers with AdamW, and runs with and without the low-rank projection.
 """
 
 from __future__ import annotations
@@ -52,14 +54,14 @@ from peer.lm.training.evaluation import HeldOutComparison
 from peer.net.addresses import BOOTSTRAP_PORT
 from peer.net.dht_transport import DSCP
 from peer.replica.checkpoints import checkpoint
-from peer.simulation.config import SWEEP_BITS, Experiment, Grid
+from peer.simulation.config import SWEEP_BITS, Experiment, Grid, folder_name
 from peer.simulation.network_model import Link
 from peer.simulation.runner import HELDOUT_TOKENS, Simulation, forecast, load_corpora
 from peer.system.home import Home
 from tests.wan import Line
 
 GRID = ROOT / "benchmarks" / "grids" / "home_swarm.toml"
-SWARMS = ("unequal", "equal", "thin")
+SWARMS = ("unequal", "equal", "thin", "projection")
 TIMES = (1, 2, 4)
 THIN_BASELINES = ("alone, 1/4 × the time", "alone, 1/2 × the time", "alone, 1 × the time")
 
@@ -91,7 +93,7 @@ def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--data", metavar="PATH", help="training text (default: the bundled novel)")
-    parser.add_argument("--swarm", choices=SWARMS, default=SWARMS[0], help="the eight peers (default: %(default)s)")
+    parser.add_argument("--swarm", choices=SWARMS, default=SWARMS[0], help="the peers (default: %(default)s)")
     parser.add_argument("--auxiliary", action="store_true", help="add the runs of the thin swarm that have one")
     parser.add_argument("--baseline", type=Path, metavar="FOLDER", help="add a thin swarm of another checkout")
     run_benchmark(parser, measure)
@@ -110,6 +112,10 @@ def measure(options: Namespace, folder: Path) -> Report:
         return dict(json.loads(saved.read_text()))
 
     folder.mkdir(parents=True, exist_ok=True)
+    if options.swarm == "projection":
+        labels = [label for label in experiments if label.startswith("projection")]
+        rows = [run_once(label, folder_name(label), train_daemons) | {"forecast": None} for label in labels]
+        return Report(describe(experiments[labels[0]], rows[0]["parameters"]), COLUMNS, rows)
     if options.swarm == "thin":
         alone = [
             run_once(label, f"alone-{times / 4:g}", train_daemons)

@@ -122,6 +122,32 @@ def _experiments(runs: Sequence[Row]) -> str:
     return markdown(columns, rows)
 
 
+def projection(comparison: Result) -> str:
+    """Return one row for each pair of runs in projection.toml, the first of which has no projection."""
+    columns = {
+        "optimizer": ("optimizer", ""),
+        "its state, kB": ("state", ",.0f"),
+        "upload in sweeps, without and with": ("sweeps", ""),
+        "loss with slices only": ("plain", ".3f"),
+        "with the projection": ("projected", ".3f"),
+        "change by seed": ("changes", ""),
+    }
+    rows = [
+        {
+            "optimizer": plain["label"].partition(",")[0],
+            "state": plain["optimizer_bytes"] / 1000,
+            "sweeps": f"{plain['sweeps']:.1f}, {projected['sweeps']:.1f}",
+            "plain": plain["heldout_average"],
+            "projected": projected["heldout_average"],
+            "changes": ", ".join(
+                f"{b / a - 1:+.1%}" for a, b in zip(plain["losses"], projected["losses"], strict=True)
+            ),
+        }
+        for plain, projected in zip(comparison["runs"][::2], comparison["runs"][1::2], strict=True)
+    ]
+    return markdown(columns, rows)
+
+
 def speedups(*comparisons: Result) -> str:
     """Return one row for each swarm of speedup.toml, whose runs may have been recorded in several parts."""
     columns = {

@@ -38,12 +38,10 @@ from torch.optim.optimizer import ParamsT
 from peer.errors import ConfigError
 from peer.replica.bases import as_wide_matrix, basis_shapes, initial_basis, next_basis, project
 from peer.replica.model_checks import is_dtensor
+from peer.run.definition import RANK_DIVISOR
 
 Shape = tuple[int, ...]
 Group = Mapping[str, Any]
-
-RANK_DIVISOR = 12
-"""Divisor applied to a matrix's smaller dimension to obtain the default rank (e.g., a width of 768 gives rank 64)."""
 
 
 class LoRDO(torch.optim.Optimizer):

@@ -1,11 +1,8 @@
 """Partition of a model into slices, which are averaged one after another.
 
-A *slice* contains every 16th row of each matrix. The delta of a slice is therefore a low-rank update Δ = P Qᵀ, where P
-consists of columns of the identity matrix. Both peers know P, so only Q is sent. Different slices are orthogonal, so
-concurrent exchanges of different slices do not affect each other.
-
-That many rows of a very tall matrix, such as an embedding, would have full rank. Such a matrix is cut into 16 blocks of
-adjacent columns instead. Either way, an exchange reads and writes runs of adjacent memory.
+A *slice* contains every 16th row of each matrix. Different slices are orthogonal, so concurrent exchanges of different
+slices do not affect each other. A very tall matrix, such as an embedding, is cut into 16 blocks of adjacent columns
+instead. Either way, an exchange reads and writes runs of adjacent memory.
 
 A *piece* is the part of one tensor that belongs to a slice. The codec sends about 40 bytes of scales for each piece.
 To amortize this overhead, small tensors are split into fewer pieces and appear in fewer slices. A tensor of any other

@@ -20,6 +20,7 @@ from peer.averaging.partners import PartnerTable
 from peer.averaging.projection import ProjectedBatch, ProjectedModel
 from peer.averaging.score import Effect
 from peer.averaging.trust import PartnerTrust
+from peer.lm.manifest import Manifest
 from peer.net.wire.peer_pb2 import Answer, Message, Offer
 from peer.replica.bases import Bases, as_wide_matrix, basis_shapes, initial_basis
 from peer.replica.scratch import Scratch
@@ -159,6 +160,28 @@ def test_a_basis_converges_to_the_leading_singular_vectors_of_the_local_update()
         bases.update(lambda _: update, torch.optim.AdamW([weight]))
     leading = torch.linalg.svd(update.mT)[0][:, :4]
     assert float((leading.mT @ bases.current["w"]).square().sum()) == pytest.approx(4, abs=1e-3)
+
+
+def test_exchanges_use_the_basis_of_lordo() -> None:
+    weight = nn.Parameter(torch.zeros(96, 32))
+    optimizer, bases = peer.LoRDO([weight], rank=4), Bases({"w": weight}, 4)
+    weight.grad = normal(96, 32)
+    optimizer.step()
+    bases.update(lambda _: normal(96, 32, seed=1), optimizer)
+    assert torch.equal(bases.current["w"], optimizer.state[weight]["basis"])
+
+
+@pytest.mark.parametrize(
+    ("inner", "option", "rank"),
+    [(None, None, 0), ("adamw", None, 64), ("lordo", None, 64), ("adamw", 0, 0), (None, 8, 8)],
+)
+def test_the_rank_of_a_run_follows_from_its_optimizer_unless_it_is_set(
+    inner: str | None, option: int | None, rank: int
+) -> None:
+    run = Manifest.choose(None, "gpt-125m", inner, exchange_rank=option)
+    assert run.exchange_rank == rank
+    with pytest.raises(peer.PeerError, match="--exchange-rank"):
+        run.check_exchange_rank(rank + 1)
 
 
 @pytest.mark.slow
