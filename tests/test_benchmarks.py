@@ -64,7 +64,9 @@ def test_the_soak_tells_leaks_from_warm_up_and_spikes(values: list[float], growt
     assert soak.measure_growth(values)[1] == growth
 
 
-@pytest.mark.parametrize("name", ["speedup", "grids/home_swarm", "grids/nodes", "grids/published", "grids/speed"])
+@pytest.mark.parametrize(
+    "name", ["speedup", "grids/home_swarm", "grids/nodes", "grids/projection", "grids/published", "grids/speed"]
+)
 def test_the_simulator_accepts_the_experiments(name: str) -> None:
     grid = Grid.load(ROOT / "benchmarks" / f"{name}.toml")
     for experiment in grid.experiments:
