@@ -44,7 +44,7 @@ def shareable(own: Sequence[str]) -> list[str]:
 
 def select_first_node(multiaddrs: Sequence[str]) -> list[str]:
     """Return the first multiaddr and, if it is public, the same node's public address in the other IP version."""
-    if not multiaddrs or scope_of(multiaddrs[0]) is not Scope.INTERNET:
+    if len(multiaddrs) < 2 or scope_of(multiaddrs[0]) is not Scope.INTERNET:
         return list(multiaddrs[:1])
     first, *others = map(parse_multiaddr, multiaddrs)
     twins = [each for each in others if each.key == first.key and {each.kind, first.kind} == {"ip4", "ip6"}]
