@@ -131,7 +131,7 @@ ADDRESSES = tuple(
         "/ip4/203.0.113.5/tcp/7700/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN",
     )
 )
-LINK = b"\3" + bytes(range(16)) + b"\3" + ME.public_key + bytes(range(32)) + ADDRESSES[-1]
+LINK = b"\4" + bytes(range(16)) + b"\3" + ME.public_key + bytes(range(32)) + ADDRESSES[-1]
 RUN = Manifest.preset("gpt-nano")
 ORGANIZED = RUN.sign(ME)
 INVITED = Amendment(3, AccessList(frozenset({ME.peer_id}), {ME.peer_id: "Ada"}, is_invitation_only=True), rounds=20)

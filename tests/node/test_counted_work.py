@@ -94,7 +94,9 @@ async def test_two_gpus_take_turns_beside_a_weak_machine_that_stays_on(tmp_path:
 async def test_a_server_and_three_pcs_spend_one_budget(tmp_path: Path, batch: int) -> None:
     budget = 80 * batch
     swarm = MemorySwarm(tmp_path, replace(RUN, tokens=budget))
-    workers = [Worker(swarm, "server", batch), *(Worker(swarm, name) for name in ("ann", "ben", "cat"))]
+    # With exactly equal steps, the same two pairs would take this model's only slice after every step.
+    steps_s = {"ann": 2.03, "ben": 2.06, "cat": 2.09}
+    workers = [Worker(swarm, "server", batch), *(Worker(swarm, name, step_s=each) for name, each in steps_s.items())]
     assert all((await swarm.end()).values())
     assert all(budget <= each.count <= work_of(*workers) < 1.1 * budget for each in workers)
     assert not alarms_of(swarm)
