@@ -492,6 +492,8 @@ def finish(swarm: Swarm) -> bool:
     """Run the final averaging, and close the swarm unless a ``with`` block is going to. See `Optimizer.finish`."""
     if swarm._is_scoped:
         swarm._lead("finish()", lambda: swarm.node.finish())
+        with swarm._closing:  # A signal that is being handled must take effect before the script can save its model.
+            pass
     else:
         swarm._finish_and_close()
     return swarm.is_one_model

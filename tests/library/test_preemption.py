@@ -51,6 +51,7 @@ HANDLER = "signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))\n"
     ("script", "statuses"),
     [
         pytest.param(f"STEPS = 10**9{LOOP}", {-signal.SIGTERM}, id="loop"),
+        pytest.param(f"import os; swarm.__enter__(); STEPS = 10**9{LOOP}os._exit(0)", {-signal.SIGTERM}, id="with"),
         pytest.param(f"STEPS = 5{LOOP}", {-signal.SIGTERM}, id="endless step"),
         pytest.param(f"{HANDLER}STEPS = 5{LOOP}", {7}, id="own handler"),
         pytest.param(f"JIT = False{TRAINER}", {-signal.SIGTERM}, id="Trainer"),
