@@ -138,7 +138,7 @@ SETTINGS = {
     "Network": {
         "--bootstrap MULTIADDR": "Address of any node in the swarm. May be repeated.",
         "--port N": "Listen on the TCP port N. If possible, forward it on your router; peers can join "
-        "through this machine only if both are open.",
+        "through this machine only if it is open.",
         "--listen IP": "Local address to listen on.  [default: all]",
         "--announce HOST[:PORT]": "Public address of this machine, if it cannot be detected or its port is mapped.",
         "--port-mapping/--no-port-mapping": "Ask the router to forward a port (UPnP) if necessary.  [default: on]",

@@ -95,6 +95,7 @@ _OPTIONS = [
 _SERVER_OPTIONS = [
     *_OPTIONS,
     ("grpc.max_receive_message_length", MAX_INCOMING_MESSAGE_BYTES),
+    ("grpc.max_concurrent_streams", MAX_STREAMS // 16),  # A call without a request never reaches a handler's limits.
     ("grpc.so_reuseport", 0),
     ("grpc.server_handshake_timeout_ms", 1000 * HANDSHAKE_TIMEOUT_S),
     ("grpc.max_connection_idle_ms", 1000 * IDLE_S),
