@@ -52,7 +52,8 @@ class LoRDO(torch.optim.Optimizer):
     are updated with AdamW. The optimizer works with or without `peer.Optimizer`, and with DDP but not with FSDP2.
 
     Create it after moving the model to its device. All options but `update_interval` can be set for each parameter
-    group. `rank`, `low_rank` and `seed` determine the initial state, so changing them later has no effect.
+    group. `rank`, `low_rank` and `seed` determine the initial state, so changing them later has no effect, even after a
+    restart from a checkpoint.
 
     Args:
         params: Parameters, named parameters or parameter groups. Names help to recognize embeddings.
@@ -65,7 +66,7 @@ class LoRDO(torch.optim.Optimizer):
             1 / omega − 1, so 1 drops it. In a swarm, training then never leaves the first basis.
         low_rank: Whether matrices have low-rank moments. By default, those have them that an exchange can project. This
             excludes matrices with a side below 16, those with one side more than 16 times the other, and those that are
-            named like an embedding, an ``lm_head`` or a LoRA adapter.
+            named like an embedding, an output head or a LoRA adapter.
         seed: Seed of the first bases. The global random state is not used, so all ranks of a job get the same bases.
         update_interval: Number of steps between updates of a basis from the current gradient. If None, only `end_round`
             updates the bases. `peer.Optimizer` sets this attribute to None, because it calls that method.
@@ -167,7 +168,8 @@ class LoRDO(torch.optim.Optimizer):
         states = [self.state[each] for each in weights]
         has_complex = any(each.is_complex() for each in weights)
         # The fused kernel makes one pass over memory. On other devices, None selects the foreach implementation.
-        can_fuse = all(each.device.type == "cpu" and each.is_contiguous() for each in (*weights, *gradients))
+        moments = [each[slot] for each in states for slot in ("exp_avg", "exp_avg_sq")]
+        can_fuse = all(each.device.type == "cpu" and each.is_contiguous() for each in (*weights, *gradients, *moments))
         adamw(
             weights,
             gradients,

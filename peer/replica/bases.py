@@ -30,7 +30,8 @@ MIN_SIDE = 16
 MAX_FACTOR = 2**21
 """Maximum number of elements of QᵀW, which has to fit in one batch of an exchange."""
 
-_EMBEDDING = re.compile(r"emb|\b(wte|wpe|lm_head)\b|lora_")
+_EMBEDDING = re.compile(r"(^|[._])(emb|embed|embeddings?|wte|wpe|head|classifier|lora)([._]|$)|\bshared\.weight")
+"""The usual names of embeddings, output layers and adapters."""
 
 
 def basis_shapes(shapes: Mapping[str, Sequence[int]], rank: int) -> dict[str, tuple[int, int]]:

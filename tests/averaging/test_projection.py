@@ -150,6 +150,8 @@ def test_vectors_embeddings_and_adapters_are_not_projected() -> None:
     }
     assert basis_shapes(shapes, 96) == {"w": (20, 10)}
     assert basis_shapes(shapes, 0) == {}
+    names = ("ensemble.0.weight", "model.embed_tokens.weight", "lm_head.weight", "classifier.weight")
+    assert list(basis_shapes(dict.fromkeys(names, (64, 64)), 4)) == ["ensemble.0.weight"]
 
 
 def test_a_basis_converges_to_the_leading_singular_vectors_of_the_local_update() -> None:
