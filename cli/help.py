@@ -121,7 +121,7 @@ SETTINGS = {
         "[default: on, except for gated and private models on the Hub]",
         f"--inner {'|'.join(INNER_OPTIMIZERS)}": "Inner optimizer used by all peers.  [default: set by the run]",
         "--exchange-rank RANK": "Rank of the basis in which the peers of a new run also exchange whole matrices, or 0 "
-        "for none.  [default: a twelfth of the width when pretraining with AdamW or LoRDO, and otherwise 0]",
+        "for none.  [default: a twelfth of the width when pretraining with AdamW, and otherwise 0]",
         "--data SOURCE[@WEIGHT]": "A file, folder or glob of text, JSON, CSV, Parquet or tokens, or "
         "hf:OWNER/NAME[:SUBSET]. May be repeated. To join an existing run, pass a copy of its corpus or your own data. "
         "To select columns, append #COLUMN or #prompt=COLUMN,completion=COLUMN.",

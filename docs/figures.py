@@ -327,6 +327,7 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "grid": grid,
     "gasloc": gasloc,
     "lordo": lordo,
+    "projection": projection,
     "speedups": speedups,
     "speedup_chart": speedup_chart,
     "nodes": nodes,

@@ -386,7 +386,7 @@ class Manifest(Run):
     @property
     def exchange_rank(self) -> int:
         """See `Run.exchange_rank`. The projection is the default where docs/results.md shows that it helps."""
-        if self.exchange.rank is None and self.inner.optimizer in ("adamw", "lordo") and not self.is_pretrained:
+        if self.exchange.rank is None and self.inner.optimizer == "adamw" and not self.is_pretrained:
             return self.inner.rank or self.shape.width // RANK_DIVISOR
         return super().exchange_rank
 

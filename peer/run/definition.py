@@ -71,8 +71,8 @@ class ExchangeConfig:
             how much of the model each exchange covers.
         codec: "modulo" uploads 2.5 bits per exchanged weight. "none" uploads 32 bits and is exact.
         rank: If positive, exchanges also average whole matrices in a basis of this rank, which is LoRDO's or is found
-            in the same way. See `peer.averaging.projection`. Try a twelfth of the model's width with AdamW or LoRDO,
-            and 0 with Muon. In a run of the library, the default is 0.
+            in the same way. See `peer.averaging.projection`. Try a twelfth of the model's width with AdamW,
+            and 0 with Muon or LoRDO. In a run of the library, the default is 0.
         max_lag: Maximum number of rounds by which two peers may differ and still average their weights.
         equal_weights: Whether to weight all peers equally when averaging, instead of favoring fast ones. Slow peers
             keep their higher learning rate, so their data counts for more. Enable this option if slow peers have data

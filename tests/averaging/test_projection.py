@@ -175,7 +175,7 @@ def test_exchanges_use_the_basis_of_lordo() -> None:
 
 @pytest.mark.parametrize(
     ("inner", "option", "rank"),
-    [(None, None, 0), ("adamw", None, 64), ("lordo", None, 64), ("adamw", 0, 0), (None, 8, 8)],
+    [(None, None, 0), ("adamw", None, 64), ("lordo", None, 0), ("adamw", 0, 0), (None, 8, 8)],
 )
 def test_the_rank_of_a_run_follows_from_its_optimizer_unless_it_is_set(
     inner: str | None, option: int | None, rank: int
