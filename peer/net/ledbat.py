@@ -64,6 +64,9 @@ UNPACED_FRAME_BYTES = 64 * 1024
 REPORT_FRAMES = 4
 """A sender asks for a report after the duration of this many frames, or earlier if its window needs one."""
 
+REPORT_SHARE = 1 / 8
+"""A sender also asks once this share of its stream is unreported, because a new window grows only with reports."""
+
 MIN_REPORT_BYTES = 4000
 """Minimum payload between two reports, which is half of the smallest window."""
 
@@ -215,8 +218,10 @@ class Window:
             self._asked_s = now_s
         self._sent_bytes += size_bytes
         self._sent_s = now_s
-        min_bytes = MIN_REPORT_BYTES if self.is_full or now_s >= self._asked_s + report_s else self.size_bytes // 2
-        if self._sent_bytes - self._asked_bytes < min_bytes:
+        new_bytes = self._sent_bytes - self._asked_bytes
+        max_new_bytes = min(self.size_bytes // 2, REPORT_SHARE * self._sent_bytes)
+        is_due = self.is_full or now_s >= self._asked_s + report_s or new_bytes >= max_new_bytes
+        if not is_due or new_bytes < MIN_REPORT_BYTES:
             return False
         self._asked_bytes = self._sent_bytes
         self._asked_s = now_s
