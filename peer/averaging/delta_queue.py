@@ -32,7 +32,10 @@ MIN_MEASURED_PULL = 1e-6
 """A smaller pull changes nothing. Such a partner only follows this peer, so it is behind without being harmful."""
 
 MIN_COUNTED_SHARE = 0.1
-"""A delta brings the partner's work unless clipping and distrust leave less than this fraction of it."""
+"""A delta brings all of the partner's work if at least this fraction of it is applied, and otherwise a part of it.
+
+A partner that is trusted less than this brings none, because even a small part of a false count could be huge.
+"""
 
 MAX_SLOW_PULL = 1 / 3
 """A partner with a smaller pull has under a quarter of this peer's speed."""
@@ -116,8 +119,9 @@ class DeltaQueue:
             batches = range(len(delta.layout.batches))
             sample = delta.take_sample(self._random.sample(batches, len(batches))) if is_measured else None
             replica.add_delta(delta, exchange.factor)
-            if exchange.trust * unclipped_share >= MIN_COUNTED_SHARE:
-                replica.count_exchange(work, exchange.slices, self._slices)
+            if exchange.trust >= MIN_COUNTED_SHARE:
+                share = min(1.0, exchange.trust * unclipped_share / MIN_COUNTED_SHARE)
+                replica.count_exchange(work, exchange.slices, self._slices, share)
             if sample is not None:
                 slopes = math.nan, math.nan
                 # An older gradient has already changed the weights from which the delta was computed.
