@@ -27,24 +27,29 @@ from peer.replica.replica import Replica
 from peer.system import runtime
 
 MAX_TURNS = 4
-"""A partner's offers have low priority until this many other exchanges, or one per two live peers, have completed."""
+"""Number of exchanges with other peers after which it is a partner's turn again.
+
+Until then, its offers are served only from spare bandwidth. In a small swarm, the number is at most half the number of
+live peers.
+"""
 
 RECENT_OFFERS = 16
-"""Number of recent offers whose senders take turns when this peer has nothing to spare."""
+"""Number of recent offers from which a peer counts the initiators that compete for its bandwidth."""
 
 FASTER_RATIO = 1.5
-"""Ratio of an initiator's allowance to the rate that this peer can use, above which the initiator has to take turns."""
+"""An initiator may be told to wait if its allowance exceeds this multiple of the rate that this peer can use."""
 
 MAX_REPORTS, RECENT_REPORTS = 512, 33
-"""Number of members whose accusations an auxiliary peer keeps, and the number whose progress it follows."""
+"""Number of members whose reports an auxiliary peer stores, and the most that it takes the median of."""
 
 REPORT_ROUNDS, MIN_REPORT_S = 2, 5.0
-"""A member's progress counts for this many rounds after its offer, and for at least this many seconds."""
+"""The progress in a member's report expires after this many rounds or this many seconds, whichever is longer."""
 
 MAX_SERVED_RATIO, SHARE_PERIOD_S = 3.0, 60.0
-"""In each period, an auxiliary peer gives a member at most one sweep plus this multiple of the median member's slices.
+"""Limit on the number of slices that an auxiliary peer exchanges with one member in a period.
 
-Only the members that it serves in the same period count, so those that have left hold nobody back.
+The limit is one sweep plus `MAX_SERVED_RATIO` times the number for the median member. The median includes only the
+members that have been served in the same period, because those that have left would pull it down to zero.
 """
 
 NO_BUDGET = Refusal("budget", "no bandwidth to spare; retry later")
@@ -80,7 +85,7 @@ class Admission:
         self._initiators.append(partner)
 
     def observe(self) -> Collection[str]:
-        """Evaluate the recent offers, and return the ids of the members that are declined as harmful."""
+        """Return the ids of the members that are declined as harmful. Only an auxiliary peer declines any."""
         return ()
 
     def choose_slices(self, partner: str, offer: Offer) -> Sequence[int] | Refusal:
@@ -88,20 +93,25 @@ class Admission:
         exchanges = self._exchanges
         if not (count := min(offer.max_slices, self._pacer.slices_to_accept(self._is_early(partner, offer)))):
             return NO_BUDGET
-        # If two offers cross, the peer with the smaller id keeps the slices that it has offered.
+        # If two peers make offers to each other at the same time, each offer holds slices that the other one asks for.
+        # To break the tie, the peer with the larger id treats the slices of its own offer as free.
         yielded = exchanges.unanswered(partner) if partner < self._members.peer_id else ()
         free = exchanges.slices_for(partner, except_for=yielded)
-        # Unanswered offers do not count, because peers that are dialing each other would all decline.
+        # Only accepted exchanges count toward the quota. If unanswered offers counted too, two peers that are dialing
+        # each other would both decline.
         quota = exchanges.slice_quota(partner, exchanges.accepted)
         slices = choose_slices(offer.slices, free, min(count, quota))
         return slices if slices and not exchanges.is_busy else BUSY
 
     def choose_one_bit(self, offer: Offer) -> bool:
-        """Return whether to send more bits, so that the initiator can reply with one bit per weight."""
+        """Return whether to use `ONE_BIT_CODECS`, with which this peer sends more bits and the initiator fewer."""
         return False
 
     def retry_after_s(self, partner: str, offer: Offer, refusal: Refusal | None) -> float:
-        """Return how long an initiator should wait after its offer has been declined, or accepted and opened."""
+        """Return the time that an initiator should wait before its next offer, in seconds.
+
+        `refusal` is None if the present offer has been accepted, in which case its exchange must already be open.
+        """
         if refusal is NO_BUDGET:
             return min(self._pacer.refill_s(self._is_early(partner, offer)) + self._turn_s(offer), LONGEST_REST_S)
         is_exhausted = refusal is BUSY if refusal else self._pacer.is_in_debt or not self._exchanges.free_slices()
@@ -110,12 +120,14 @@ class Admission:
     def _turn_s(self, offer: Offer) -> float:
         """Return the time for which an initiator should wait if this peer has nothing to spare.
 
-        Faster peers would otherwise keep asking, and leave it no bandwidth for the partners of its own choice. They
-        wait until it can have exchanged with each of the other initiators, and made as many offers itself.
+        Faster peers would otherwise keep sending offers, and leave this peer no bandwidth for the partners of its own
+        choice. The wait is long enough for this peer to complete one minimal exchange with each of the other recent
+        initiators, and as many exchanges of its own. An initiator that is not much faster does not have to wait.
         """
         status = self._replica.status
         pacer = self._pacer
-        sweep_s = max(pacer.sweep_s, 0.0 if status.is_done else status.busy_s)  # A delta waits for a step.
+        # Deltas are applied only between steps, so a sweep takes at least one step, however high the allowance is.
+        sweep_s = max(pacer.sweep_s, 0.0 if status.is_done else status.busy_s)
         allowed_bits = pacer.sweep_s * pacer.allowance
         if offer.allowance_bits_per_s * sweep_s <= FASTER_RATIO * allowed_bits:
             return 0.0
@@ -124,7 +136,8 @@ class Admission:
     def _is_early(self, partner: str, offer: Offer) -> bool:
         """Return whether a partner's turn has not come yet, in which case it is served only from spare bandwidth.
 
-        Its turn comes later the less it contributes, except in the final averaging, which every peer needs.
+        A partner with a lower work weight or less trust has to wait longer for its turn. Work weights are ignored
+        during the final averaging, because slow peers need it as much as fast ones.
         """
         ratio = self._replica.cap_weight(offer.summary.work_weight) / self._replica.work_weight
         if self._replica.status.has_run_ended:
@@ -135,7 +148,7 @@ class Admission:
 
 
 class AuxiliaryAdmission(Admission):
-    """Answers the offers to an auxiliary peer, which serves all members at once as far as its capacity goes."""
+    """Answers the offers to an auxiliary peer, which serves many members concurrently instead of in turns."""
 
     _replica: AuxiliaryReplica
 
@@ -154,7 +167,8 @@ class AuxiliaryAdmission(Admission):
         if check_offer(offer, replica.run.run_id, replica.summary, replica.limits.max_lag, self._pacer.slices) is None:
             summary = StateSummary.from_wire(offer.summary)
             if not self._find_current().keys() - {partner}:
-                # This is queued before the partner's delta.
+                # No other member is averaging with this peer, so it backs up its model. Jobs run in order, which
+                # ensures that the backup is made before the partner's delta is applied.
                 replica.queue.post(partial(replica.rely_on, partner))
             if self._members.is_possible(summary):
                 self._reports[partner] = _Received(
@@ -185,7 +199,8 @@ class AuxiliaryAdmission(Admission):
         if exchanges.is_busy or exchanges.jobs >= self._replica.max_jobs:
             return BUSY
         pull = partner_pull(self._replica.work_weight, self._replica.cap_weight(offer.summary.work_weight))
-        # Each slice of this peer is exchanged far more often than the partner's, so the partner's order decides.
+        # The slices are chosen in the partner's order of preference. This peer's own order hardly matters, because it
+        # exchanges each slice far more often than the partner does.
         shareable = exchanges.shareable_slices(pull)
         slices = [index for index in offer.slices if index in shareable]
         if slices := slices[: min(count, exchanges.slice_quota(partner, exchanges.accepted))]:
@@ -193,7 +208,7 @@ class AuxiliaryAdmission(Admission):
         return slices or (BUSY if shareable.intersection(offer.slices) else CROWDED)
 
     def choose_one_bit(self, offer: Offer) -> bool:
-        """Return whether to send more bits, which pays only while this peer has upload to spare."""
+        """Return whether to use `ONE_BIT_CODECS`. They cost this peer more upload, so it must have some to spare."""
         return offer.one_bit and self._pacer.has_surplus
 
     def retry_after_s(self, partner: str, offer: Offer, refusal: Refusal | None) -> float:
@@ -201,7 +216,10 @@ class AuxiliaryAdmission(Admission):
         return min(self._pacer.refill_s(False), LONGEST_REST_S) if refusal is NO_BUDGET else 0.0
 
     def _find_current(self) -> dict[str, _Received]:
-        """Return the reports of the members that average with this peer. One that has stopped must not hold it back."""
+        """Return the recent reports of the members that are present and within `max_lag` rounds of this peer.
+
+        Other reports are left out, because a member that has stopped would keep the median round from advancing.
+        """
         replica = self._replica
         since_s = runtime.monotonic() - max(MIN_REPORT_S, REPORT_ROUNDS * replica.status.round_s)
         absent = self._members.quorum.absent
@@ -210,7 +228,8 @@ class AuxiliaryAdmission(Admission):
         return {name: each for name, each in recent.items() if replica.limits.are_near(each.report.round, round)}
 
     def _follow(self, report: Report, reporters: int, revision: int) -> None:
-        if self._replica.revision == revision:  # The report concerns a state that has not been replaced since.
+        """Apply the median report to the replica, unless its state has been replaced since the reports arrived."""
+        if self._replica.revision == revision:
             if reporters > 1:
                 self._replica.drop_fallback()
             self._replica.follow_progress(report.round, report.is_done)

@@ -76,7 +76,7 @@ MIN_EXCHANGE_S = 0.1
 """A peer takes part in at most one exchange per this many seconds, because each has a fixed cost in CPU time."""
 
 FINAL_EXCHANGE_S = 0.5
-"""Replaces a longer time between exchanges during the final averaging."""
+"""Upper limit on the time between exchanges during the final averaging, in seconds."""
 
 FIRST_ROUND_S = 10.0
 """Assumed duration of a round in seconds, used until the first step has been timed."""
@@ -91,15 +91,23 @@ TIMED_EXCHANGES = 8
 """Number of recent exchanges from which a peer estimates the compute time that it announces."""
 
 AUXILIARY_WEIGHT_SLACK = 2.0
-"""Factor by which an auxiliary peer may outweigh a member's estimate, since they read records at different times."""
+"""Factor by which the work weight that an auxiliary peer claims may exceed the one that a member computes for it.
+
+Both derive the weight from the members' records, but read them at different times, so their results can differ.
+"""
 
 MIN_HELD = 4
-"""Until it is answered, an offer holds twice as many slices as it asks for, and at least this many."""
+"""Minimum number of slices that an unanswered offer reserves. Above that, it reserves twice as many as it asks for."""
 
 MAX_PROJECTING_SLICES = 4
-"""An exchange of more slices has no projections. Bandwidth is then plentiful, and they would largely overlap."""
+"""Largest number of slices in an exchange that also includes projections.
+
+Larger exchanges occur when bandwidth is plentiful. Their slices already cover much of what a projection would add.
+"""
 
 MIN_WAIT_S = 0.02
+"""Minimum pause after an offer, and minimum timeout while waiting for the next one to become due, in seconds."""
+
 RETRY_S = 0.25
 """Time after which a due offer is attempted again if no partner or no slice was available."""
 
@@ -239,6 +247,7 @@ class Averager:
     async def _end_open_exchanges(self) -> None:
         self._leaving = True
         try:
+            # The first wait lets exchanges complete. The second gives the aborted ones time to tell their partners.
             for _ in range(2):
                 await self._changed.wait_for(lambda: not self._open, GRACE_S / 2)
                 self.abandon()
@@ -319,7 +328,7 @@ class Averager:
         return exchange
 
     def _locate(self, exchange: Exchange, is_local: bool) -> None:
-        """Move an offer to the other bucket if its partner has not been reached where it was expected."""
+        """Charge an offer to the right token bucket, once it is known whether its stream is on the local network."""
         if is_local != exchange.is_local:
             self._reserve(exchange, 0.0)
             exchange.is_local = is_local
@@ -339,9 +348,11 @@ class Averager:
             exchange.declined = BUSY
             return None
         if self._replica.status.is_done:
-            # Without steps in between, exchanges are so regular that each partner might always get the same half.
+            # After the last step, exchanges follow a very regular pattern, in which each partner might always get the
+            # same half of the model. A random size breaks that pattern.
             count = self._random.randint(math.ceil(count / 2), count)
-        # The responder may be exchanging the stalest slices with a third peer, so the offer lists more than it holds.
+        # Only the first few free slices are reserved. If there are other peers, the offer nevertheless lists all free
+        # slices, because the responder may be exchanging the reserved ones with a third peer.
         exchange.slices = free[: max(2 * count, MIN_HELD)]
         exchange.projections = [] if exchange.is_auxiliary else self._find_projections(count)[: 2 * count]
         offer = Offer(
@@ -415,7 +426,9 @@ class Averager:
         own = self._replica.summary
         slices = self._check(partner, offer, own) or admission.choose_slices(partner, offer)
         if isinstance(slices, Refusal):
-            if slices is CROWDED:  # An auxiliary peer has to grow heavier with the demand in order to meet it.
+            # An auxiliary peer's work weight grows with its rate of sweeps, and a higher weight lets more exchanges
+            # share a slice. Counting the declined slices as exchanged lets the weight grow until it meets the demand.
+            if slices is CROWDED:
                 self._observer.sweeps.record(min(offer.max_slices, len(offer.slices)), runtime.monotonic())
             # Transient refusals and bans are counted by the initiator.
             if slices.reason not in (*PASSING, "banned"):
@@ -488,7 +501,10 @@ class Averager:
         return exchange.protocol
 
     def _cap_weight(self, exchange: Exchange, claimed: float) -> float:
-        """Return the partner's work weight. That of an auxiliary peer follows from the members', not from a speed."""
+        """Return the partner's work weight, which is the claimed one limited to a plausible value.
+
+        An auxiliary peer has no training speed, so its limit is computed from the work weights of the members.
+        """
         replica = self._replica
         if not exchange.is_auxiliary:
             return replica.cap_weight(claimed)
@@ -509,8 +525,12 @@ class Averager:
         exchange.driver = ExchangeDriver(protocol, stream, self.view, timeout_s)
         await exchange.driver.run()
         if protocol.refusal is not None and protocol.refusal.reason == "non-finite":
-            await self._measure_norm(exchange, recompute=True)  # Determine which side is at fault.
-        if self._replica.is_auxiliary and exchange.applied:  # The training thread would use only one core.
+            # The cached norm may be outdated. A new one shows whether the NaN or infinity is in this peer's weights, in
+            # which case the partner is not penalized.
+            await self._measure_norm(exchange, recompute=True)
+        # An auxiliary peer receives many deltas at once. Worker threads can decode them on several cores, whereas the
+        # training thread would decode them one after another.
+        if self._replica.is_auxiliary and exchange.applied:
             await asyncio.to_thread(exchange.delta.decode_in_advance)
 
     async def _measure_norm(self, exchange: Exchange, recompute: bool = False) -> None:
@@ -531,7 +551,9 @@ class Averager:
             exchange.bytes = stream.sent_bytes, stream.received_bytes
         self.matchmaker.record_traffic(exchange)
         self._reserve(exchange, exchange.bytes[0])
-        if exchange.protocol is not None and exchange.is_auxiliary:  # Other partners pace their frames.
+        # Only an auxiliary peer sends as fast as the connection allows. Other partners limit their rate, so the arrival
+        # times of their frames do not measure this peer's download bandwidth.
+        if exchange.protocol is not None and exchange.is_auxiliary:
             self._pacers.select(exchange.is_local).download.add(exchange.partner, *exchange.protocol.download)
         if exchange.driver is not None:
             # A failed exchange also counts, since the partner may have timed out because this peer computes slowly.
@@ -573,7 +595,9 @@ class Averager:
         else:
             self._stats.failed(exchange, refusal)
         if exchange.is_wasted_by_partner:
-            self.table.record_exchange(exchange.partner)  # It has had its turn.
+            # The failed exchange counts as the partner's turn and as a delta without benefit, so that a partner cannot
+            # occupy this peer for free by letting exchanges fail.
+            self.table.record_exchange(exchange.partner)
             wasted = Effect(0.0, exchange.sweeps, exchange.pull, self._replica.status.step)
             self.trust.record_effect(exchange.partner, wasted)
 
@@ -592,7 +616,9 @@ class Averager:
         """
         status = self._replica.status
         round_s = status.round_s
-        if self._run.exchange.is_paced:  # The idle time follows from this interval, so it must not count.
+        # In such a run, the idle time between steps grows with this interval (see `peer.replica.step_pacing`). It is
+        # left out of the round's duration here, or else the two would prolong each other without limit.
+        if self._run.exchange.is_paced:
             round_s = self._run.round_seconds or (self._run.inner_steps or 0) * status.busy_s
         exchange_s = (round_s or FIRST_ROUND_S) / max(1, self._run.exchange.per_round)
         if status.has_run_ended or (status.is_done and all(each.summary.is_done for each in self._members.live)):
@@ -602,7 +628,10 @@ class Averager:
 
     @property
     def _capacity(self) -> float | None:
-        """The upload bandwidth in bit/s, if it has been measured. No partner can measure that of a server."""
+        """The upload bandwidth in bit/s, or None if it has not been measured.
+
+        It is always None on an auxiliary peer, whose connection is too fast for any one partner to measure.
+        """
         network = self._members.network
         bandwidth = network.local_bandwidth if self.pacer is self._pacers.local else network.bandwidth
         return None if self._replica.is_auxiliary else bandwidth.capacity
@@ -612,7 +641,7 @@ class Averager:
         return min(MAX_COMPUTE_MS, int(2000 * max(self._replica.status.step_s, slices * max(self._slice_s))) + 1000)
 
     def _reserve(self, exchange: Exchange, size_bytes: float) -> None:
-        """Change the number of tokens that an exchange has taken from the bucket."""
+        """Set the total cost of an exchange, and charge or refund the difference from its previous cost."""
         self._pacers.select(exchange.is_local).spend(size_bytes - exchange.reserved_bytes)
         exchange.reserved_bytes = size_bytes
 

@@ -9,8 +9,8 @@ Exchanges cover different parts of the model, so distances are measured as the r
 small tensor is exchanged only once per sweep, and its own history would be several sweeps old. Its radius therefore
 also grows with the RMS of whole deltas, which every exchange measures.
 
-A partner that is much faster than the others is honestly farther away. The slow majority would discard its work, so it
-has a radius of its own (`FastPartners`).
+An honest partner that is much faster than the others makes more progress between exchanges, so it is farther away. With
+the common radius, the slow majority would discard its work. It therefore has a radius of its own (`FastPartners`).
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ MAX_RATIO = 2.0
 """Ratio of the radius to the median distance."""
 
 FALLOFF = 3
-"""A delta beyond the radius is divided by this power of its length in radii, so distant partners have little effect."""
+"""A delta whose length is k > 1 times the radius is divided by k to this power.
+
+Ordinary clipping has a power of 1. With a higher power, a partner has less effect the farther away it is.
+"""
 
 FIRST_RADIUS = 1 / 4
 MIN_RADIUS = 1 / 32
@@ -56,7 +59,11 @@ class DeltaClipper:
         return {name: min(1.0, 1 / ratio) ** FALLOFF if ratio else 1.0 for name, ratio in ratios.items()}
 
     def record(self, partner: str, norms: Mapping[str, float], sizes: Mapping[str, int], model_rms: float) -> None:
-        """Record a delta. It at most doubles a radius, even if it is from a sole partner."""
+        """Update the radii with the size of a delta.
+
+        The recorded size is limited to the current radius, so one delta can at most double a radius, even if there are
+        no other partners to outvote it.
+        """
         limited = {
             name: min(norm / math.sqrt(sizes[name]), self._radius(name, model_rms)) for name, norm in norms.items()
         }

@@ -13,7 +13,8 @@ Both sides decode the same bytes, so they apply the same delta even if the codec
 device of the weights. Only the encoded bytes pass through the host.
 
 The arithmetic uses only functions that NumPy and PyTorch have in common, from a namespace `xp` as in the array API
-standard. On the CPU it runs in NumPy, whose calls cost a fraction of PyTorch's. That dominates with small pieces.
+standard. On the CPU it runs in NumPy, which has a much lower overhead per call than PyTorch. For small pieces, that
+overhead is most of the cost.
 """
 
 from __future__ import annotations
@@ -166,7 +167,10 @@ class ModuloCodec:
 
     @np.errstate(all="ignore")
     def encode(self, a: Tensor, sketch: Buffer, seed: bytes) -> bytes:
-        """Return the grid step of each piece, followed by the residues. A step of 0 marks a piece that is equal."""
+        """Return the grid step of each piece, followed by the residues, which are the low bits of its rounded values.
+
+        The step is 0 if the sketch shows no difference between the two peers' copies of a piece.
+        """
         pieces, device = a.shape[0], a.device
         scales, payload = _split_header(sketch, pieces)
         rotated = _rotate(a, seed)
@@ -177,7 +181,8 @@ class ModuloCodec:
         steps = (self.step * np.sqrt(_row_mean(difference * difference))).astype(np.float32)
         xp = _namespace(rotated)
         grid = xp.round(rotated / _to_device(np.where(steps > 0, steps, np.float32(np.inf)), device))
-        # Clipping keeps the residue: a float32 beyond these bounds is a multiple of the modulus, as they are.
+        # Clipping prevents an overflow of int32 and does not change any residue. Both the bounds and every float32
+        # beyond them are multiples of the modulus, so their residue is 0.
         residues = xp.asarray(grid.clip(-(2.0**30), 2.0**30), dtype=xp.int32) & (2**self.encode_bits - 1)
         return _write_floats(steps) + _pack(residues, self.encode_bits)
 
@@ -199,7 +204,10 @@ class ModuloCodec:
         return _write_floats(norms) + _pack(codes, self.reply_bits)
 
     def norms(self, reply: Buffer, shape: Shape) -> list[float]:
-        """Return the L2 norm of each row of the delta. A partner cannot understate it, because `decode` uses it."""
+        """Return the L2 norm of each row of the delta, as stated in the header of leg 3.
+
+        A partner cannot understate a norm to evade clipping, because `decode` scales each row to the stated norm.
+        """
         norms: list[float] = _split_header(reply, shape[0])[0].ravel().tolist()
         return norms
 
@@ -218,7 +226,10 @@ CODECS: dict[str, Codec] = {"modulo": ModuloCodec(), "none": Float32Codec()}
 """The values of `ExchangeConfig.codec`."""
 
 ONE_BIT_CODECS = {**CODECS, "modulo": ModuloCodec(encode_bits=4, reply_bits=1, step=0.6, captured=0.6)}
-"""Their variants for an encoder that has upload to spare, which give its partner more mixing per uploaded bit."""
+"""Variants of `CODECS` in which the encoder sends 4 bits per element, and its partner replies with 1 bit.
+
+The partner removes more of the distance per bit that it uploads. They are used if the encoder has upload to spare.
+"""
 
 ONE_BIT_RATIO = 4
 """Ratio of the partner's download to its upload with `ONE_BIT_CODECS`."""
@@ -262,6 +273,8 @@ def _row_mean(rows: Array) -> Array:
 # ------------------------------------------------------------------ the columns of a basis
 
 DIRECTION_BITS = 3
+"""Bits per element with which a basis is sent (see `peer.averaging.projection`)."""
+
 DIRECTION_STEP = 0.586
 """Step of the optimal uniform 3-bit quantizer for a unit normal (Max, 1960), which keeps 96% of the variance."""
 
@@ -278,7 +291,10 @@ def quantize_directions(rows: Tensor, seed: bytes) -> bytes:
 
 
 def dequantize_directions(payload: Buffer, shape: Shape, seed: bytes) -> Tensor:
-    """Return multiples of the encoded vectors, in float64 on the CPU. Any payload gives finite, nonzero rows."""
+    """Decode the result of `quantize_directions` into a float64 matrix on the CPU.
+
+    The rows have the encoded directions, but are not normalized. They are finite and nonzero for any payload.
+    """
     levels = _unpack(payload, DIRECTION_BITS, shape, torch.device("cpu")) - (2**DIRECTION_BITS - 1) / 2
     return _as_tensor(_hartley(levels) * _hash_signs(shape[1], seed))
 

@@ -72,7 +72,10 @@ class Batch:
         return self.pieces[index].view(tensor)
 
     def add_piece_(self, index: int, tensor: Tensor, row: Tensor, factor: float, scratch: Scratch | None) -> None:
-        """Add `factor` times the delta of a piece to its weight. Only buffer 1 of `scratch` may be used."""
+        """Add `factor` times the delta of a piece to its weight.
+
+        Only buffer 1 of `scratch` may be used, because `row` may be a view of buffer 0.
+        """
         target = self.pieces[index].view(tensor)
         target.add_(row.view_as(target), alpha=factor)
 
@@ -149,7 +152,9 @@ class SlicedModel:
 
 
 class DeltaSample:
-    """Some batches of a decoded delta, with at most `MAX_SAMPLE` elements of each kind. `Delta.add_` fills it.
+    """A random subset of the batches of a decoded delta, which is kept to measure the delta's effect on the loss.
+
+    It has at most `MAX_SAMPLE` elements of the slices, and as many of the projections. `Delta.add_` fills it.
 
     Args:
         layout: The layout of the delta.

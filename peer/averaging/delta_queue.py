@@ -29,16 +29,21 @@ MAX_MEASUREMENTS = 8
 """Maximum number of applied deltas that wait for the next gradient."""
 
 MIN_MEASURED_PULL = 1e-6
-"""A smaller pull changes nothing. Such a partner only follows this peer, so it is behind without being harmful."""
+"""Deltas with a smaller `Exchange.pull` are not measured.
+
+Their sender has almost no work weight, so it copies this peer's weights without affecting them. Its weights may be
+worse than this peer's, but that is no reason to distrust it.
+"""
 
 MIN_COUNTED_SHARE = 0.1
-"""A delta brings all of the partner's work if at least this fraction of it is applied, and otherwise a part of it.
+"""Fraction of a delta that must be applied for all of the partner's work to be added to this peer's work counter.
 
-A partner that is trusted less than this brings none, because even a small part of a false count could be huge.
+If clipping and distrust leave less of the delta, the work is counted in proportion. No work is counted if the trust
+alone is below this value, because even a small part of a false count could be huge.
 """
 
 MAX_SLOW_PULL = 1 / 3
-"""A partner with a smaller pull has under a quarter of this peer's speed."""
+"""A partner counts as slow if `Exchange.pull` is below this value, which means under a quarter of this peer's speed."""
 
 MAX_UNMEASURED = 32
 """Number of consecutive deltas without a gradient after which the user is warned."""
@@ -95,8 +100,8 @@ class DeltaQueue:
     def add(self, exchange: Exchange) -> Future[None]:
         """Scale a delta and queue it to be applied between two inner steps.
 
-        Each peer scales the delta independently of its partner. Scaling can therefore shift the mean of the swarm's
-        weights, but only toward a peer that applies less.
+        Each peer scales the delta independently of its partner, so the two may apply different fractions of it. The
+        mean of the swarm's weights then shifts toward the peer that has applied less.
 
         Returns:
             A future that completes when the delta has been applied.
@@ -111,9 +116,12 @@ class DeltaQueue:
 
         def apply() -> None:
             replica, began_s = self._replica, runtime.monotonic()
-            # Final weights no longer change, and the delta of a replaced state would bring back a part of it.
+            # Final weights must not change. A delta that was computed before the state was replaced is dropped too,
+            # because it refers to the old weights.
             if replica.status.is_final or replica.revision != exchange.revision:
                 return
+            # With non-IID data, an honest partner may raise this peer's loss. A peer that is done or auxiliary has no
+            # gradients to measure with.
             is_measured = not (replica.run.exchange.non_iid or replica.clock.is_done or replica.is_auxiliary)
             is_measured &= exchange.pull >= MIN_MEASURED_PULL
             batches = range(len(delta.layout.batches))
@@ -124,7 +132,8 @@ class DeltaQueue:
                 replica.count_exchange(work, exchange.slices, self._slices, share)
             if sample is not None:
                 slopes = math.nan, math.nan
-                # An older gradient has already changed the weights from which the delta was computed.
+                # The current gradient serves as g_before only if its step was taken after the exchange ended. An older
+                # gradient may be contained in the delta itself, which would bias the estimate.
                 if replica.state.step > step:
                     with SuppressOutOfMemory():
                         slopes = self._measure_slopes(sample)
@@ -154,13 +163,14 @@ class DeltaQueue:
         trust = self._stats.trust
         clippers = [self._clipper]
         own_clipper = self._fast_partners.find_clipper(exchange.partner, exchange.partner_weight)
-        if own_clipper is not None and not trust.is_harmful(exchange.partner):  # Its speed is only a claim.
+        # Any partner can claim to be fast, so its own radius is used only while its deltas do not raise the loss.
+        if own_clipper is not None and not trust.is_harmful(exchange.partner):
             clippers.append(own_clipper)
         results = [each.clip(delta.norms, delta.layout.sizes, model_rms) for each in clippers]
         factors = {name: max(each[name] for each in results) for name in delta.norms}
         delta.scale_(factors)
-        # A slow partner that is far away has yet to follow this peer. If this peer's radius grew first, it would be
-        # pulled back to that partner, and lose its work.
+        # A slow partner that is far away is not allowed to widen the radius, because it is the one that should move.
+        # Otherwise, this peer could be pulled back to that partner's weights and lose its own progress.
         sliced = delta.layout.sliced.sizes
         is_far = math.hypot(*map(delta.norms.__getitem__, sliced)) > FIRST_RADIUS * model_rms * math.sqrt(
             sliced.total()

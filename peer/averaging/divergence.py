@@ -30,7 +30,7 @@ def estimate_divergence(distance: float, fraction: float, model_norm: float) -> 
 
 
 MIN_SLICES = 5 * MAX_SLICES
-"""Number of slices that must have been exchanged beyond a threshold to raise or clear the alarm.
+"""Number of slices that must be exchanged while the divergence stays past the threshold before the alarm changes.
 
 A peer that returns with an old model needs about three sweeps to catch up, which is no reason for an alarm.
 """
@@ -65,7 +65,8 @@ class DivergenceMonitor:
         median = self.median or 0.0
         if not self._is_beyond(median):
             self._slices_beyond = 0
-        elif self._is_beyond(divergence):  # The median lags behind.
+        # The median reacts late, so an exchange counts only if its own divergence is past the threshold too.
+        elif self._is_beyond(divergence):
             self._slices_beyond += slices
         if self._slices_beyond < MIN_SLICES:
             return False
@@ -74,6 +75,7 @@ class DivergenceMonitor:
         return True
 
     def _is_beyond(self, divergence: float) -> bool:
+        """Return whether a divergence is past the threshold at which the alarm would change its state."""
         return divergence < ALARM_OFF if self.warning else divergence > ALARM_ON
 
 

@@ -25,8 +25,10 @@ class Exchange:
         role: "initiator" if this peer offered the exchange, otherwise "responder".
         is_auxiliary: Whether the partner is an auxiliary peer.
         is_relayed: Whether the stream passes through a relay, or None if this peer is the responder.
-        is_local: Whether the stream stays on the local network. Until it has been dialed, that is an expectation.
-        slices: The slices that no other exchange may use: at first some of the offered ones, then the agreed ones.
+        is_local: Whether the stream stays on the local network. Until the partner has been dialed, this is a guess
+            based on the previous exchange with it.
+        slices: The slices that this exchange reserves, so that no other exchange uses them. These are some of the
+            offered slices until the offer is answered, and the accepted slices afterward.
         projections: The same for the groups of projected matrices (see `peer.averaging.projection`).
         sweeps: Fraction of the model that the agreed slices contain.
         size: Number of weights that the agreed slices contain.
@@ -98,9 +100,10 @@ class Exchange:
 
     @property
     def is_wasted_by_partner(self) -> bool:
-        """Whether a failed exchange had been accepted, and was not ended by a problem of this peer.
+        """Whether the partner is held responsible for the failure of an exchange that had been accepted.
 
-        The reason that a partner gives is ignored, because the partner could choose one that costs it nothing.
+        It is responsible unless the cause was a problem of this peer. If the partner has aborted the exchange, its
+        stated reason is ignored, because it could always state one that carries no penalty.
         """
         if self.protocol is None or (reason := self.refusal().reason) == "diverged":
             return False

@@ -128,7 +128,9 @@ class ExchangeDriver:
         enough_bytes = protocol.received_bytes + protocol.acked_bytes + min_bytes
         legs = protocol.legs
         began_s = runtime.monotonic()
-        pacing_s = 8 * min_bytes / MIN_BITS_PER_S  # A sender that makes way for its household is not idle.
+        # A partner may slow down to `MIN_BITS_PER_S` while other traffic uses its connection. The timeout allows for
+        # the time that the data takes at that rate.
+        pacing_s = 8 * min_bytes / MIN_BITS_PER_S
         async with asyncio.timeout(self._idle_timeout_s + pacing_s):
             while protocol.received_bytes + protocol.acked_bytes < enough_bytes:
                 message = await self._stream.receive(self._max_s)
@@ -148,7 +150,9 @@ class ExchangeDriver:
         with suppress(Unreachable):
             while True:
                 frame_bytes = self._stream.frame_bytes
-                if not self._stream.is_paced:  # Frames start small, so that the partner can time even a short download.
+                # The partner estimates its download bandwidth from the arrival times of frames. They start small and
+                # then grow, so that even a short leg consists of several frames.
+                if not self._stream.is_paced:
                     frame_bytes = max(MIN_FRAME_BYTES, min(frame_bytes, protocol.sent_bytes // 2))
                 if (message := protocol.next_message(frame_bytes)) is not None:
                     await self._stream.send(message, self._max_s)

@@ -26,7 +26,8 @@ from peer.system import runtime
 LIMITED_SHARE, AMPLE_SHARE = 0.9, 0.1
 """Fraction of its upload that a peer spends on auxiliary peers, if its upload is the limit and if it is not.
 
-The remaining exchanges keep its scores of its neighbors current, and the gossip going in case an auxiliary peer fails.
+The rest goes to its neighbors. This keeps their trust scores up to date, and lets averaging continue if an auxiliary
+peer fails.
 """
 
 RECENT_EXCHANGES = 64
@@ -64,7 +65,8 @@ class Matchmaker:
     def choose(self, pacer: Pacer, is_local: bool = False) -> Member | Refusal:
         """Return the next partner on the local network or outside of it, or the reason why there is none.
 
-        A peer waits briefly for a busy auxiliary peer, because its tokens buy less from a neighbor.
+        If it is the turn of the auxiliary peers and they are only busy, a peer without spare upload waits for them,
+        because the same upload removes less noise in an exchange with a neighbor.
         """
         own = self._replica.summary
         round_s = self._replica.status.round_s
@@ -74,9 +76,12 @@ class Matchmaker:
             return self._choose_among(neighbors, own, max_lag)
         is_trusted = any(self._stats.trust.is_trusted(each.peer_id) for each in auxiliaries)
         share = LIMITED_SHARE if pacer.is_upload_limited and is_trusted else AMPLE_SHARE
-        if share < self._share:  # Making up for the higher share would leave them without exchanges for many rounds.
+        # The history is cleared when the share falls. Otherwise, the auxiliary peers would appear to have had far too
+        # much, and would get no exchanges for many rounds.
+        if share < self._share:
             self._uploads.clear()
         self._share = share
+        # It is the turn of the auxiliary peers if they have received no more than their share of the recent upload.
         is_due = sum((is_auxiliary - share) * size_bytes for is_auxiliary, size_bytes in self._uploads) <= 0
         if is_due or not neighbors:
             partner = self._choose_among(auxiliaries, own, max_lag)
@@ -87,7 +92,11 @@ class Matchmaker:
         return partner if isinstance(partner, Member) else self._choose_among(auxiliaries, own, max_lag)
 
     def record_traffic(self, exchange: Exchange) -> None:
-        """Record what an exchange has uploaded. An auxiliary peer that fails has had the turn that was meant for it."""
+        """Record the route of an exchange, and count its upload toward the share of auxiliary peers or of neighbors.
+
+        A failed exchange with an auxiliary peer counts with its planned size. Otherwise, an auxiliary peer that keeps
+        failing would never use up its share, and would always be tried first.
+        """
         if exchange.applied and exchange.is_relayed is not None:
             self._table.touch(exchange.partner).is_relayed = exchange.is_relayed
         shares_bandwidth = not exchange.is_local or self._keep_side(self._members.auxiliaries, True)
@@ -103,6 +112,7 @@ class Matchmaker:
                 self._table.reset_failures(member.peer_id)
 
     def _keep_side(self, members: Sequence[Member], is_local: bool) -> list[Member]:
+        """Return the members that are on the local network if `is_local` is True, and all other members otherwise."""
         return [each for each in members if bool(self._table.get(each.peer_id).is_local) == is_local]
 
     def _choose_among(self, members: Sequence[Member], own: StateSummary, max_lag: int) -> Member | Refusal:
@@ -124,7 +134,8 @@ class Matchmaker:
     def _preference(self, own: StateSummary, member: Member) -> float:
         """Return what an exchange with a member is worth, relative to one with an equal peer.
 
-        A partner that mixes faster is closer to the swarm's mean, and passes this peer's work on sooner.
+        The value grows with the member's work weight, the trust in it, and its rate of sweeps. A partner that completes
+        sweeps faster is closer to the swarm's mean, and passes this peer's work on to others sooner.
         """
         mixing = self._replica.sweep_s / member.claims.sweep_s if member.claims.sweep_s else 1.0
         mixing = min(mixing, MAX_PREFERENCE) if mixing < math.inf else 1.0
@@ -132,7 +143,11 @@ class Matchmaker:
         return mixing * self._stats.relative_weight(member.peer_id, weight / own.work_weight)
 
     def _select_neighbors(self, own: StateSummary, max_lag: int) -> list[Member]:
-        """Update the neighbors. One that has no current record is presumed to keep up until it refuses an offer."""
+        """Update the neighbors and return their records.
+
+        If a neighbor has no current record, its old one would make it seem to have fallen behind. It is instead assumed
+        to have this peer's state until it refuses an offer.
+        """
         members = self._members.trainers
         now_s = self._members.now()
         live = {each.peer_id: each for each in [each for each in members if is_fresh(each, now_s)] or members}
@@ -154,5 +169,7 @@ class Matchmaker:
         partner = member.peer_id
         is_dialed = self._members.network.reachability.route in ("direct", "mapped")
         if is_dialed and not member.is_dialed and self._table.get(partner).is_relayed:
-            return False  # The partner's own offers need no relay.
+            # This peer can reach the partner only through a relay, whereas the partner can dial it directly. It
+            # therefore leaves the offers to the partner.
+            return False
         return not exchanges.unanswered(partner) and exchanges.slice_quota(partner, list(exchanges)) > 0

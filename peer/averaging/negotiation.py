@@ -27,7 +27,7 @@ A partner may remain silent for twice the announced time, and it occupies an exc
 SWAP_RATIO = 1.25
 """Ratio of the responder's allowance to the initiator's, above which the responder sends the largest leg.
 
-Peers with similar allowances share that cost by taking turns as the initiator.
+By default, the initiator sends that leg. Peers with similar allowances share its cost, since both make offers.
 """
 
 
@@ -59,7 +59,11 @@ def check_offer(offer: Offer, run_id: str, own: StateSummary, max_lag: int, slic
 
 
 def _check_overwrite(one: StateSummary, other: StateSummary) -> Refusal | None:
-    """Keep a peer without weight, such as one before its first step, from copying a model that has less work."""
+    """Refuse an exchange that would overwrite a model with one that contains less work.
+
+    A peer with the minimum work weight, such as one that has not taken a step yet, moves all the way to its partner's
+    weights. If its own model contains more work, that work would be lost.
+    """
     light, heavy = sorted((one, other), key=lambda each: each.work_weight)
     if light.work_weight == MIN_WORK_WEIGHT < heavy.work_weight and light.tokens > heavy.tokens and not heavy.is_done:
         return Refusal("busy", "the exchange would overwrite the model that has more work; retry later")
@@ -119,8 +123,9 @@ def check_norm(norm: float, model_norm: float, size: int = 0) -> Refusal | None:
     """Check the L2 norm of a delta of `size` weights, and return a refusal if neither side may apply the delta.
 
     The reason is "non-finite" if either norm is NaN or infinite. The reason is "proportion" if `norm` exceeds twice
-    `model_norm`, which is the maximum distance between two models of that norm. A model that starts from zero has no
-    scale of its own, so weights of magnitude 1 are always in proportion. `peer.averaging.clipping` limits the rest.
+    `model_norm`, which is the maximum distance between two models of that norm. The limit is at least 2 √`size`,
+    because a model that is initialized with zeros would otherwise refuse every delta. Smaller deltas are limited by
+    `peer.averaging.clipping`.
     """
     if not (math.isfinite(norm) and math.isfinite(model_norm)):
         return Refusal("non-finite", "the delta contains NaN or infinity; it was discarded")

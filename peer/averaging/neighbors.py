@@ -1,8 +1,9 @@
 """The few peers to which a peer offers its exchanges, as in the mesh of GossipSub v1.1 (arXiv:2007.02754).
 
-Ten fixed neighbors mix the weights about as well as random partners do, and they meet often enough for their scores to
-mean something. A peer chooses at least half of its neighbors itself, at random, so that others cannot surround it. The
-rest are peers that have chosen it. A neighbor is replaced once it has left, fails, or is distrusted.
+Ten fixed neighbors mix the weights about as well as random partners do, and a peer exchanges with each of them often
+enough to measure whether it can be trusted. A peer chooses at least half of its neighbors itself, at random, so that
+attackers cannot take all the places (an eclipse attack). The rest are peers that have chosen it. A neighbor is replaced
+once it has left, fails, or is distrusted.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class Neighbors:
         return [*kept.values(), *(records[name] for name in accepted if name in records)]
 
     def _store(self, chosen: Mapping[str, Member], accepted: Mapping[str, int]) -> None:
-        """Mark exactly these peers as neighbors. A new one begins to wait for its first turn."""
+        """Mark exactly these peers as neighbors, and record when each new one began to wait for its first exchange."""
         for row in self._table.values():
             row.chosen_record = row.accepted_at = None
         for name in (*chosen, *accepted):

@@ -1,4 +1,4 @@
-"""Tells the replica how fast it is being mixed and what the others do, and raises the alarms that follow from that."""
+"""Passes the sweep duration, the divergence and the other peers' speeds to the replica, and raises related alarms."""
 
 from __future__ import annotations
 
@@ -20,12 +20,14 @@ OBSERVE_S = 1.0
 """Interval at which the replica is told about the swarm."""
 
 MIN_OWN_RATIO, MIN_LARGEST_RATIO = 0.5, 0.1
-"""A distrusted partner is reported only if its work weight has these ratios to this peer's and to the largest one.
+"""Minimum work weight of a partner that is reported as harmful, relative to this peer's and to the largest one.
 
-An honest slow peer trails the fast ones, so its deltas may raise the loss. They are discarded all the same.
+An honest slow peer lags behind the fast ones, so its deltas may raise the loss. They are still discarded, but the alarm
+does not name that peer.
 """
 
 LARGE_BATCH_RATIO = 1.5
+"""A partner's batches count as large if they exceed this multiple of this peer's."""
 
 MAX_SWEEP_ROUNDS = 10
 """Number of rounds needed to exchange the whole model once, above which an alarm is raised."""
@@ -80,7 +82,9 @@ class SwarmObserver:
         live = [each for each in members.trainers if members.is_possible(each.summary)]
         idle = {each.peer_id for each in live if not self._stats.trust.is_trusted(each.peer_id)} | {*suspects}
         status = replica.status
-        # A household's upload lowers the allowance at once, but the measured duration only as far as it lasts.
+        # Other uploads on the same connection lower the allowance immediately, even if they are brief. The lower bound
+        # of the estimate therefore ignores them, and they count only by delaying actual exchanges. The lowered
+        # allowance does extend the time after which exchanges are considered to have stopped.
         min_idle_s = max(status.round_s, self._pacers.main.sweep_s)
         sweep_s = self.sweeps.estimate(runtime.monotonic(), self._pacers.main.idle_sweep_s, min_idle_s)
         for pacer in self._pacers.active:
@@ -109,7 +113,11 @@ class SwarmObserver:
         self._stats.report_distrusted(online, harmful, outliers, advice)
 
     def _takes_fewer_steps(self, claims: Claims) -> bool:
-        """Return whether a partner has larger batches and fewer steps. It trails while gradients have little noise."""
+        """Return whether a partner has much larger batches than this peer, and takes fewer steps.
+
+        Larger batches do not make up for fewer steps while the gradients have little noise. Such a partner can
+        therefore lag behind although it is honest, and is not reported as harmful.
+        """
         clock = self._replica.clock
         step_work = claims.step_work or 0.0
         step_s = step_work / (claims.tokens_per_s or math.inf)

@@ -3,8 +3,9 @@
 A slice takes part in only one exchange at a time, so concurrent exchanges are independent. Only an auxiliary peer
 shares a slice among several exchanges, each of which moves it by a small part of the way.
 
-A group of projected matrices is held in the same way. A weight is thus moved by at most one slice and one projection at
-a time. Together they may overshoot the mean, but they cannot increase the distance between two peers.
+A group of projected matrices also takes part in only one exchange at a time. A weight can still be changed by two
+concurrent exchanges, once as part of a slice and once by a projection. The two deltas together may overshoot the mean,
+but they cannot increase the distance between two peers.
 """
 
 from __future__ import annotations
@@ -32,15 +33,16 @@ concurrent exchanges to use its allowance. Otherwise, the token bucket keeps the
 """
 
 MAX_AUXILIARY_OPEN = 256
+"""Replaces `MAX_OPEN` on an auxiliary peer, which serves many members at once."""
 
 MAX_TOTAL_PULL = 2 / 3
-"""Limit on the sum of the pulls of the exchanges that share a slice.
+"""Limit on the sum of `Exchange.pull` over the exchanges that share a slice.
 
 Each of them has read the weights before the others' deltas arrive, so a larger sum would overshoot.
 """
 
 ORDER_JITTER = 3.0
-"""Number of places by which a slice may move in the order.
+"""Maximum random offset that is added to a slice's position in the order of preference.
 
 Partners take turns, so in a fixed order each would always get the same slices, and no slice would reach all peers.
 """
@@ -61,7 +63,7 @@ class OpenExchanges:
     Args:
         deltas: Holds the exchanges that have ended, but whose deltas have not been applied yet.
         slices: Number of slices of the model.
-        generator: Shuffles the slices for distrusted partners.
+        generator: Randomizes the order in which slices are offered and accepted.
 
     Attributes:
         is_suspended: Whether the state is being replaced, so that no exchange may read it.
@@ -128,7 +130,11 @@ class OpenExchanges:
         return [each for each in self if each.partner == partner and each.protocol is None]
 
     def hold(self, exchange: Exchange) -> None:
-        """Reserve the slices of an accepted exchange, unless its delta will mostly be discarded."""
+        """Reserve the slices of an accepted exchange for a limited time, and record them as recently exchanged.
+
+        Neither is done for a distrusted partner. Its delta will mostly be discarded, so the slices still need
+        averaging.
+        """
         exchange.held_until_s = runtime.monotonic()
         if self._trust.is_trusted(exchange.partner):
             exchange.held_until_s += max(MIN_HOLD_S, self._replica.status.round_s)
@@ -162,7 +168,8 @@ class OpenExchanges:
     def slices_for(self, partner: str, except_for: Sequence[Exchange] = ()) -> list[int]:
         """Return the free slices in order of preference.
 
-        Exchanges with a distrusted partner leave the order unchanged, so a random order keeps them from repeating.
+        A distrusted partner gets a random order. Its exchanges are not recorded by `hold`, so it would otherwise get
+        the same slices again and again.
         """
         free = self.free_slices(except_for)
         if not self._trust.is_trusted(partner):

@@ -1,4 +1,4 @@
-"""Counts and logs exchange outcomes, scores partners, and caches outcomes to answer later inquiries."""
+"""Counts and logs exchange outcomes, penalizes partners for failures, and queries outcomes that are in doubt."""
 
 from __future__ import annotations
 
@@ -32,8 +32,14 @@ MAX_LISTED = 8
 """Maximum number of peers that an alarm names."""
 
 RECENT_REFUSALS = 16
+"""Number of recent refusals from which the most frequent one is shown to the user."""
+
 ANSWER_S = 10.0
+"""Timeout for sending or receiving an offer, an inquiry or the reply to either, in seconds."""
+
 QUERY_PAUSE_S, MAX_QUERY_PAUSE_S = 0.2, 5.0
+"""First and longest pause between two attempts to query an exchange's outcome, in seconds."""
+
 QUERY_TIMEOUT_S = 60.0
 """Timeout, in seconds, for querying an exchange's outcome. The timeout equals the lifetime of a peer record."""
 
@@ -150,6 +156,7 @@ class ExchangeStats:
         self.counts.bytes_received += bytes_received
 
     def _score(self, partner: str, refusal: Refusal, retry_after_s: float = 0.0, record_expires_s: float = 0.0) -> None:
+        """Record a refusal, and back off from the partner for a time that depends on how serious the reason is."""
         self._refusals.append(refusal)
         if refusal.reason in PASSING:
             self.table.record_busy(partner, self.now(), retry_after_s)

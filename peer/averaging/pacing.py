@@ -23,7 +23,8 @@ from peer.net.ledbat import Bandwidth
 UPLOAD_SHARE = 0.8
 """Fraction of the available upload bandwidth that exchanges use, as measured by benchmarks/upload.py.
 
-Headers take most of the rest. Partners take turns, so exchanges would pile up if they were to fill the last gaps.
+Headers take most of the rest. Some bandwidth also has to stay unused: the two sides of an exchange send in turns, so
+using all of it would take more and more concurrent exchanges.
 """
 
 SERVER_BITS_PER_S = 800e6
@@ -54,9 +55,10 @@ OFFER_ROUND_TRIPS = 4
 """While all slices are free, an offer may spend the allowance of one interval, or of this many round trips."""
 
 CHEAP_BITS_PER_S = 2e6
-"""A rate that a peer spends even if the forecast, which is only an estimate, promises little for it."""
+"""`Pacer.useful_sweep_s` never limits a peer to less than this rate, because it comes from an inexact forecast."""
 
 TIMED_SWEEPS = 4
+"""Number of recent sweeps over which `SweepTimer` averages."""
 
 
 @dataclass(frozen=True)
@@ -87,8 +89,9 @@ class BandwidthBudget:
         if self.is_server:
             return min(self.max_upload or SERVER_BITS_PER_S, self.max_download or math.inf)
         upload = min(UPLOAD_SHARE * available, self.share * (capacity or available))
-        # The measurement ends at the limit, so it cannot show by how much the connection is faster. A share still
-        # applies to what has been measured, because the connection may be no faster at all.
+        # A peer never sends faster than `max_upload`, so it cannot measure more. If the measurement reaches that limit,
+        # the whole limit is used instead of `UPLOAD_SHARE` of it. This does not apply if the user has set a share,
+        # because the connection may be no faster than the limit.
         if self.max_upload and available >= self.max_upload and self.share == 1:
             upload = self.max_upload
         return min(upload, self.max_upload or math.inf, self.max_download or math.inf)
@@ -165,7 +168,8 @@ class Pacer:
         bandwidth: The upload bandwidth. The caller keeps it up to date.
         download: The estimate of the download bandwidth from auxiliary peers. The caller adds the measurements.
         useful_sweep_s: The duration of a sweep below which this peer gains almost nothing. It limits the peer's own
-            offers, but not those of thinner partners, which still gain. The caller keeps it up to date.
+            offers, but not those that it accepts, since partners with less bandwidth still gain from them. The caller
+            keeps it up to date.
         slice_bytes: The recent mean cost of a slice, including the projections that have accompanied it.
         min_slices: Number of slices that this peer saves up for before it makes an offer.
     """

@@ -12,7 +12,9 @@ MAX_AGE = 64
 
 
 class PartnerMedian:
-    """The median of the latest measurement from each recent partner. A minority cannot move it beyond the others.
+    """The median of the latest measurement from each recent partner.
+
+    A dishonest minority cannot move it outside the range of the honest partners' measurements.
 
     Attributes:
         value: The lower median, or None before the first measurement.

@@ -2,9 +2,9 @@
 
 All decisions are local and depend only on the records, counters and time that are passed in.
 
-A neighbor is a candidate for an exchange if it is within `max_lag` rounds of this peer and has not failed recently.
-A candidate's score is its work weight multiplied by the number of exchanges since that candidate was last chosen. The
-candidate with the highest score is selected, with ties broken at random.
+A neighbor is a candidate for an exchange if it is within `max_lag` rounds of this peer and has not failed recently. A
+candidate's priority is the caller's preference for it, multiplied by the number of exchanges since it was last a
+partner. The candidate with the highest priority is selected, with ties broken at random.
 """
 
 from __future__ import annotations
@@ -19,12 +19,20 @@ from peer.errors import Refusal
 from peer.net.records.member import Member
 
 BUSY_REST_S = 0.5
+"""Minimum time for which a busy partner gets no offers, in seconds."""
+
 FIRST_REST_S = 2.0
 LONGEST_REST_S = 300.0
+"""Time for which a partner gets no offers after its first failure, and the limit up to which that time doubles."""
 
 MAX_PARTNERS = 1024
+"""Default capacity of a `PartnerTable`."""
+
 FORGET_S = 3600.0
-"""Time without any contact after which a partner is forgotten. It is far shorter than a night."""
+"""Time without any contact after which a partner is forgotten, in seconds.
+
+It is short enough that a partner that was offline overnight returns without its old score and backoff.
+"""
 
 OFFENSES_UNTIL_BAN = 3
 """Number of consecutive offenses after which a peer is banned."""
@@ -76,7 +84,8 @@ class Partner:
         last_exchange: The 1-based index of the last exchange with it, or 0 if there was none.
         waiting_since: Number of exchanges that this peer had completed when the partner first became a neighbor.
         chosen_record: Its latest record, while it is a neighbor that this peer has chosen.
-        accepted_at: Number of exchanges at its latest offer, while it is a neighbor that has chosen this peer.
+        accepted_at: The value of `PartnerTable.exchanges` when an exchange that it had offered last completed, while it
+            is a neighbor that has chosen this peer.
         is_relayed: Whether the last stream that this peer has opened to it went through a relay.
         is_local: Whether the last exchange with it stayed on the local network, or None if there was none.
         served_slices: Number of slices that this peer, as an auxiliary peer, has granted it in the current period.
@@ -100,19 +109,19 @@ class Partner:
 
     @property
     def is_established(self) -> bool:
-        """Whether the row holds more than any new identity can cause with one offer."""
+        """Whether the partner is a neighbor, has a score, or has been banned. Merely sending an offer is not enough."""
         return self.is_neighbor or self.score is not None or self.backoff.offenses >= OFFENSES_UNTIL_BAN
 
 
 class PartnerTable:
     """One row for each partner with which this peer has been in contact during the last `FORGET_S` seconds.
 
-    A row is forgotten as a whole, whichever of the two peers was away, so a partner that returns starts like a
-    stranger. A full table forgets its oldest row early. Established rows go last, so that a flood of offers from new
-    identities clears nobody's score.
+    A row is forgotten as a whole, no matter which of the two peers was offline, so a partner that returns is treated as
+    a stranger. A full table evicts the row with the oldest contact. Rows for which `Partner.is_established` is true are
+    evicted last, so that an attacker cannot erase scores by sending offers from many new identities.
 
     Attributes:
-        exchanges: Number of turns that partners have had.
+        exchanges: Number of exchanges so far, including failed ones for which the partner is held responsible.
     """
 
     def __init__(self, capacity: int = MAX_PARTNERS) -> None:
@@ -169,8 +178,9 @@ class PartnerTable:
     def exchanges_since(self, peer_id: str) -> int:
         """Return the number of exchanges completed since the last exchange with the given peer.
 
-        Without any exchange, a neighbor has waited since it became one, and all other peers take turns as if they were
-        one peer. New identities therefore bring no additional turns.
+        If there has been no exchange with that peer, the count starts when it became a neighbor. If it has never been
+        one, the count starts at the latest first exchange with any peer. All strangers thus share one turn, and an
+        attacker gains no additional turns by creating new identities.
         """
         row = self.get(peer_id)
         first = self._last_new_partner if row.waiting_since is None else row.waiting_since
@@ -242,7 +252,7 @@ def choose_partner(
 
     Args:
         now_s: Current time, measured with the same clock as the times in `table`.
-        relative_weight: Function that returns the ratio of a member's work weight to that of this peer.
+        relative_weight: Function that returns the preference for a member, which is 1 for a peer that equals this one.
     """
     others = [member for member in members if member.peer_id != own_id]
     if not others:

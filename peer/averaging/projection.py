@@ -33,6 +33,7 @@ from peer.replica.scratch import Scratch
 from peer.replica.state import Tensors, upload
 
 GROUPS = 4
+"""Number of groups into which the projected matrices are divided. An exchange projects whole groups."""
 
 
 @dataclass(frozen=True)
@@ -53,7 +54,11 @@ class ProjectedBatch(Batch):
 
     @cached_property
     def keys(self) -> list[str]:
-        """Names that differ from the tensors', since the distances within a basis are larger than those in a slice."""
+        """See `Batch.keys`.
+
+        The names differ from those of the tensors, so that projections get their own clipping radii. The differences
+        within a basis are larger than those in a slice.
+        """
         return [f"{piece.name} projected" for piece in self.pieces]
 
     @cached_property
@@ -80,7 +85,8 @@ class ProjectedBatch(Batch):
 
     def _agree_on_bases(self, sent: Buffer, seed: bytes) -> None:
         columns = dequantize_directions(sent, self._columns_shape, seed)
-        # Householder's QR returns orthonormal columns even for dependent ones. Their signs depend on the library.
+        # Householder QR returns orthonormal columns even if the input is rank-deficient. Their signs depend on the
+        # linear algebra library, so they are normalized to give both peers the same basis.
         bases, triangles = torch.linalg.qr(columns.view(len(self.pieces), -1, self.side).mT)
         signs = torch.where(triangles.diagonal(dim1=1, dim2=2) < 0, -1.0, 1.0)
         self.bases[:] = (bases * signs[:, None]).float().contiguous().unbind()
@@ -91,7 +97,7 @@ class ProjectedBatch(Batch):
             return project(upload(self.bases[index], tensor.device), as_wide_matrix(tensor))
 
     def add_piece_(self, index: int, tensor: Tensor, row: Tensor, factor: float, scratch: Scratch | None) -> None:
-        """Add Q times the factor in `row`, without forming the product."""
+        """Add `factor` times Q R to the weight in place, where R is the r × q matrix in `row`."""
         basis = self.bases[index]
         basis = upload(basis, tensor.device) if scratch is None else scratch.like(basis, 1).copy_(basis)
         as_wide_matrix(tensor).addmm_(basis, row.view(basis.shape[1], -1), alpha=factor)

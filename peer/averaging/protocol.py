@@ -101,14 +101,15 @@ class ExchangeProtocol:
     Attributes:
         is_encoder: Whether this peer sends leg 2. The delta is the encoder's weights minus those of its partner.
         refusal: Why the exchange was aborted or lost, or None if it was not.
-        is_aborted_by_partner: Whether the refusal is the partner's, and therefore only a claim.
+        is_aborted_by_partner: Whether `refusal` was sent by the partner, in which case its reason may be untrue.
         delta: The delta, or None until leg 3 is known. It may be applied only in the `APPLIED` state.
         sent_bytes: Payload bytes sent so far.
         received_bytes: Payload bytes received so far.
         acked_bytes: Payload bytes that the partner has acknowledged so far.
         download: The longest part of an incoming leg whose arrival has been timed, as (bytes, seconds).
-        own_work: The work in this peer's copy of the slices. The initiator sends it with Commit.
-        partner_work: The work in the partner's copy. The initiator takes it from the answer to its offer.
+        own_work: This peer's work counter for the exchanged slices. The initiator sends it with Commit.
+        partner_work: The partner's work counter for these slices. The initiator takes it from the answer to its offer,
+            and the responder from Commit.
     """
 
     def __init__(

@@ -17,10 +17,14 @@ from peer.net.records.summary import StateSummary
 from peer.net.wire.peer_pb2 import Offer
 
 MIN_LAG_S, MAX_LAG_S = 1e-3, 1e9
+"""Range to which a reported lag is clamped, since a member can send any value."""
 
 CONFLICT_SHARE = 1 / 3
 MIN_CONFLICTS = 2
-"""A member is declined if it is in conflict with this share of a peer's neighbors, and with at least this many."""
+"""A member is declined if it is in conflict with this fraction of a full set of neighbors, and with at least this many.
+
+Two members are in conflict if either of them accuses the other.
+"""
 
 
 class Report(NamedTuple):
@@ -40,16 +44,17 @@ class Report(NamedTuple):
 
 
 def median_report(reports: Sequence[Report]) -> Report:
-    """Return the median of each value. A minority cannot move it beyond those of the other members."""
+    """Return the median of each value, which a dishonest minority cannot move outside the honest members' range."""
     return Report(*map(median_low, zip(*(each[:-1] for each in reports), strict=True)))
 
 
 def find_suspects(accusations: Mapping[str, Collection[str]], members: int) -> set[str]:
     """Return the few members whose removal settles most conflicts, as in a greedy vertex cover.
 
-    An accusation shows only that one of two members is at fault, so it counts against both. A member that slanders many
-    others thus removes itself first. A suspect is declined and goes on by gossip, so a false suspicion costs it no more
-    than the absence of the auxiliary peer would.
+    An accusation shows only that one of two members is at fault, so it counts against both. A member that falsely
+    accuses many others thus becomes the first suspect itself. The auxiliary peer declines a suspect's offers, but the
+    suspect can still exchange with its neighbors. An honest suspect is therefore no worse off than in a swarm without
+    an auxiliary peer.
 
     Args:
         accusations: For each member that is online, the ids of the partners that it accuses. Accusations of members

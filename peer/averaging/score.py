@@ -12,8 +12,8 @@ MEMORY_SWEEPS = 4.0
 TOLERANCE = 1e-4
 """Increase in the loss per sweep that does not count as harm.
 
-The score does not depend on the scale of the loss. Once a model has converged, the partner that happens to be a
-millionth worse would otherwise look like an attacker.
+The score measures how consistent an effect is, and not how large it is. Without this tolerance, a partner whose
+converged model is consistently worse by a millionth would look like an attacker.
 """
 
 SUSPICIOUS_SCORE = -1.0
@@ -83,7 +83,8 @@ class PartnerScore:
     def score(self) -> float:
         """The z-statistic, which is about normal with unit variance if the benefit equals the threshold.
 
-        Projections can only lower it. They add much benefit, but some honest partners rarely take part in them.
+        Harmful projections lower the score, but helpful ones do not raise it. Their benefit is large, so counting it
+        would put the honest partners that rarely exchange projections at a disadvantage.
         """
         sliced = self.excess / math.sqrt(self.excess_squares) if self.excess_squares else 0.0
         if self.projected_benefit >= 0 or not self.total_squares:

@@ -34,24 +34,35 @@ MARGIN = 1 / 3
 AUXILIARY_BENEFIT = 0.5
 """The benefit that is expected of an auxiliary peer, relative to that of other partners.
 
-The benefit is measured per unit of pull. That of an honest auxiliary peer is about two thirds of a neighbor's, because
-a one-bit reply captures less of the difference, and the last part of a long pull gains less than the first.
+The benefit is measured per unit of `Exchange.pull`. By that measure, an honest auxiliary peer has about two thirds of a
+neighbor's benefit. One reason is that a one-bit reply captures less of the difference. The other is that a member moves
+most of the way toward an auxiliary peer, and the loss falls less on the last part of that way.
 """
 
 ZERO_TRUST_SCORE, FULL_TRUST_SCORE = -2.0, -1.0
 """Between these scores, the trust in a partner grows linearly from 0 to 1."""
 
 LASTING_SHARE = 1 / 8
-"""Fraction of this peer's steps for which a score must have been low to carry over into the final averaging."""
+"""A low score is kept for the final averaging only if it has been low for this fraction of this peer's steps."""
 
 CLEARED_SCORE = 2.0
-"""Score that a reported partner has to reach. Deltas that are not applied look harmless, so 0 would prove nothing."""
+"""Score that a reported partner has to reach before its deltas are applied again.
+
+A delta that is not applied cannot raise the loss, so even a random one then has a measured benefit of about 0. The
+partner therefore has to show a clearly positive benefit.
+"""
 
 MIN_TRUST = 0.5
-"""Trust below which a partner has no effect on this peer's other exchanges."""
+"""Trust below which a partner has no effect on this peer's other exchanges.
+
+Such a partner does not reserve slices, and does not count toward the clipping radius or the divergence.
+"""
 
 MAX_STRANGERS = 32
-"""Number of new identities that make offers without any of them staying, at which they are reported if harmful."""
+"""Number of new identities after which an attacker is assumed to be changing keys, if their deltas raise the loss.
+
+The count restarts whenever a new identity stays long enough to lose `PartnerScore.is_new`.
+"""
 
 RECENT_DELTAS = 32
 """Number of recent deltas whose senders determine the threshold."""
@@ -65,7 +76,8 @@ class PartnerTrust:
 
     def __init__(self, table: PartnerTable) -> None:
         self._table = table
-        self._strangers: list[str] = []  # the first ones since a newcomer has stayed
+        # The new identities that have made offers since a partner last ceased to be new, up to `MAX_STRANGERS`.
+        self._strangers: list[str] = []
         self._recent: deque[str] = deque(maxlen=RECENT_DELTAS)
         self._threshold = 0.0
 
@@ -96,7 +108,7 @@ class PartnerTrust:
 
     @property
     def changing_identity(self) -> str | None:
-        """One id of a series of new identities that raise the loss and never stay, if there is such a series."""
+        """The id of one of many short-lived identities whose deltas raise the loss, or None (see `MAX_STRANGERS`)."""
         is_harmful = self._newcomers.is_harmful and self._newcomers.score < SUSPICIOUS_SCORE
         return self._strangers[-1] if is_harmful and len(self._strangers) == MAX_STRANGERS else None
 
@@ -127,11 +139,12 @@ class PartnerTrust:
             record.is_reported = False
 
     def forgive(self, step: int) -> None:
-        """Forget the scores that may be low by chance, given that this peer's last step is `step`.
+        """Reset the scores that may be low by chance, before the final averaging. `step` is this peer's last step.
 
-        All scores fall while the learning rate decays. Only further measurements would correct that, and a peer takes
-        none after its last step, so it could never agree with such a partner. A score that has been low for
-        `LASTING_SHARE` of this peer's training is kept.
+        All scores fall while the learning rate decays. Only further measurements could correct that, but they need
+        gradients, which a peer no longer computes after its last step. It would thus keep discarding an honest
+        partner's deltas, and their weights would never agree. A score is kept if the partner has been reported, or if
+        the score has been low for `LASTING_SHARE` of this peer's steps.
         """
 
         def is_lasting(record: PartnerScore) -> bool:
@@ -158,9 +171,9 @@ class PartnerTrust:
     def _update_threshold(self) -> None:
         """Derive the threshold from the median of the recent partners.
 
-        If most partners raise this peer's loss, it is this peer that differs, for example because it has other data.
-        The peer itself votes for a benefit of 0, and all newcomers share one vote, so neither one partner nor a series
-        of new identities can lower the threshold.
+        If most partners raise this peer's loss, the cause is probably this peer, for example because it has other data,
+        so the threshold falls. The median includes a benefit of 0 for the peer itself, and only one value for all new
+        identities together. Neither a single partner nor a series of new identities can therefore make it negative.
         """
         records = [self._score_of(partner) for partner in set(self._recent)]
         voters = [record for record in records if not record.is_new]
@@ -170,6 +183,7 @@ class PartnerTrust:
         self._threshold = benefit - MARGIN * abs(benefit)
 
     def _new_record(self) -> PartnerScore:
+        """Return the score of a new identity, which inherits the newcomers' shared score if that is negative."""
         if self._newcomers.score >= 0:
             return PartnerScore()
         return PartnerScore(self._newcomers.excess, self._newcomers.excess_squares)

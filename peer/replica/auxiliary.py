@@ -1,14 +1,15 @@
 """The replica of an *auxiliary peer*, which is a member with a fast connection that trains nothing (as in DeDLOC).
 
-An exchange with an equal partner removes half of a peer's noise. An auxiliary peer weighs as much as several peers and
-stays close to their mean, so an exchange with it removes most of that noise.
+An exchange with an equal partner removes half of the noise in a peer's weights. An auxiliary peer has the work weight
+of several peers and stays close to their mean, so an exchange with it removes most of that noise.
 
-Such a weight would hold the swarm back, and every exchange with it would undo some of a member's progress. The
-auxiliary peer therefore takes outer steps with a momentum of 1: it continues any steady movement by itself, and deltas
-only have to correct its course. The swarm's mean then moves as fast as it does without it.
+If a peer with such a large work weight stood still, every exchange with it would undo some of a member's progress. The
+auxiliary peer therefore takes outer steps with a momentum of 1: it continues any steady movement of the weights by
+itself, and deltas only have to correct the direction. The swarm's mean then moves as fast as it does without it.
 
-It also keeps the run while the members are away, although it cannot measure a loss. While it relies on a single member,
-it therefore keeps a `Fallback`, and its round advances from there only as far as the time allows.
+An auxiliary peer also stores the model while the members are offline. It cannot measure a loss, so it would not notice
+if a member that is alone with it damaged the model. Before it follows a single member, it therefore saves its model as
+a `Fallback`. From then on, it accepts only as many rounds as that member can have completed in the elapsed time.
 """
 
 from __future__ import annotations
@@ -32,27 +33,37 @@ from peer.run.definition import Run
 from peer.system import runtime
 
 WEIGHT_RATIO, MIN_SHARE = 4.0, 1 / 4
-"""An auxiliary peer weighs this multiple of the fastest member, or this fraction of all members if that is more.
+"""An auxiliary peer's work weight is this multiple of the largest member's, or this fraction of the total if more.
 
 A larger swarm needs a heavier partner, because the number of exchanges that can be open on one slice without
 overshooting grows with the weight.
 """
 
 SWEEPS_PER_WEIGHT = 3.0
-"""Number of sweeps that an auxiliary peer has to complete during one of a member, for each member that it weighs."""
+"""Limits the work weight of an auxiliary peer that exchanges too rarely to stay close to the swarm's mean.
+
+To have k times the work weight of the fastest member, it must complete sweeps `SWEEPS_PER_WEIGHT` × k times as fast as
+a typical member.
+"""
 
 CATCH_UP_SWEEPS, WARMUP_SWEEPS = 1.0, 2.0
-"""Numbers of sweeps after it has loaded a state, at which its momentum starts from rest, and its weight starts to grow.
+"""Number of sweeps after loading a state until the momentum is reset, and until the work weight starts to grow.
 
-That state is old, and has the noise of a single member, which a heavy peer would pass on to the swarm. The deltas that
-bring it up to date are no steady movement, so a momentum that continued them would overshoot.
+A loaded state is outdated and has the noise of a single member, which a large work weight would pass on to the swarm.
+The deltas that bring it up to date are a one-time correction, so a momentum that continued them would overshoot.
 """
 
 LAG_SHARE = 1 / 3
-"""The lag of its momentum as a fraction of the members' lag. It is mixed faster, so it can follow a turn sooner."""
+"""The lag of an auxiliary peer's momentum, as a fraction of the members' lag (see `peer.replica.outer_step`).
+
+It completes sweeps faster than they do, so it can react sooner when the direction of training changes.
+"""
 
 MIN_LAG_SWEEPS = 2.0
-"""The shortest lag in its own sweeps. The momentum would oscillate if it outran the deltas that correct it."""
+"""Minimum lag, in the auxiliary peer's own sweeps.
+
+With a shorter lag, the momentum would change faster than deltas can correct it, and the weights would oscillate.
+"""
 
 LAGS_PER_SWEEP = 4
 """The round advances by at most this multiple of `max_lag` + 1 for each sweep of deltas that has been applied."""
@@ -62,11 +73,13 @@ FALLBACK_KEY = "peer.fallback"
 
 
 class Fallback(NamedTuple):
-    """The model that an auxiliary peer had before it relied on one member. Its weights are the checkpoint "replaced".
+    """Describes the model that an auxiliary peer had before it began to follow a single member.
+
+    The weights of that model are saved as the checkpoint "replaced".
 
     Attributes:
         source: The id of that member.
-        time_s: Unix time at which the model was last known to be the furthest, or 0 if that is unknown.
+        time_s: Unix time at which members last averaged with that model, or 0 if that is unknown.
     """
 
     source: str
@@ -77,8 +90,9 @@ class Fallback(NamedTuple):
 def auxiliary_weight(total: float, largest: float, sweeps: float = math.inf) -> float:
     """Return the work weight of an auxiliary peer.
 
-    A heavy peer stays close to the mean only if it exchanges often. One that is little used is therefore light, and so
-    is that of a member that trains alone. It then merely follows the members.
+    A large work weight helps only if the peer stays close to the swarm's mean, for which it has to exchange often. The
+    weight is therefore lower if it is rarely used. If only one member trains, the weight is almost zero, so the
+    auxiliary peer copies that member's weights without affecting them.
 
     Args:
         total: The sum of the members' work weights.
@@ -113,8 +127,10 @@ class AuxiliaryReplica(Replica):
         self._outer_s = 0.0  # time of the last outer step
         self._has_new_delta = False
         self._applied_sweeps = 0.0  # since the last state was loaded
-        self._earned_rounds = 0.0  # by which the deltas so far allow the round to advance
-        self._followed_s = 0.0  # Unix time at which a member was last on this model
+        # The round may advance while this balance is positive. Applied deltas raise it, and each round costs 1.
+        self._earned_rounds = 0.0
+        # Unix time at which members last averaged with this model.
+        self._followed_s = 0.0
         self._size = sum(each.numel() for each in state.weights.values())
         super().__init__(run, state, torch.optim.Optimizer(state.weights.values(), {}))
         self.discard_weights()
@@ -147,18 +163,23 @@ class AuxiliaryReplica(Replica):
             total = peers * len(weights) / len(sample) * fmean(weights)
             member_sweep_s = median_low([each.claims.sweep_s for each in sample if each.claims.sweep_s] or [0.0])
             weight = auxiliary_weight(total, max(weights), member_sweep_s / self.sweep_s)
-            # After the warm-up, each sweep adds one member to a running mean.
+            # After the warm-up, the work weight grows by that of one member per sweep, like the count in a running
+            # mean.
             self._work_weight = bound_weight(min(weight, max(weights) * (self._applied_sweeps - WARMUP_SWEEPS)))
             self._max_partner_weight = max(weights)
 
     @property
     def fallback(self) -> Fallback | None:
-        """The model to return to, or None if the present one does not rest on the word of one member."""
+        """The model to return to, or None if the present model does not depend on a single member."""
         saved = self.state.extra.get(FALLBACK_KEY)
         return Fallback(saved[0], saved[1], saved[-1]) if saved else None  # 0.7.0 also saved a count.
 
     def back_up(self, sole_source: str | None = None) -> None:
-        """Keep the weights, unless they already rest on the word of `sole_source`. See `Replica.back_up`."""
+        """Back up the weights, and make them the fallback if `sole_source` is given. See `Replica.back_up`.
+
+        Nothing is saved if there already is a fallback for the same member, because it would be replaced by weights
+        that this member has influenced.
+        """
         fallback = self._fallback_for(sole_source) if sole_source else None
         if fallback is None or fallback != self.fallback:
             super().back_up()
@@ -170,7 +191,7 @@ class AuxiliaryReplica(Replica):
         self.back_up(member)
 
     def drop_fallback(self) -> None:
-        """Record that there is no need or no way to return to the fallback."""
+        """Forget the fallback, because several members now use the model, or because the backup cannot be loaded."""
         self.state.extra.pop(FALLBACK_KEY, None)
 
     def allows_claim(self, member: str, claim: StateSummary) -> bool:
@@ -183,12 +204,17 @@ class AuxiliaryReplica(Replica):
         return Fallback(member, self.state.round, self._followed_s)
 
     def _max_round(self, fallback: Fallback, tokens: int) -> int:
-        """Return the highest round that one member can have reached since the fallback, with a given count."""
+        """Return the highest round that one member can have reached since the fallback, given its count `tokens`."""
+        # In a run with a token budget, up to `MIN_ROUNDS` rounds end early because their share of it has been spent.
         shortened = int(MIN_ROUNDS * min(1.0, tokens / (self.clock.budget or math.inf)))
         return fallback.round + shortened + self.limits.max_rounds(runtime.time() - fallback.time_s)
 
     def follow_progress(self, round: int, is_done: bool) -> None:
-        """Advance toward the members' round as far as the weights have, and be done while their loops have ended."""
+        """Adopt the members' round, and whether their training loops have ended.
+
+        The round advances only while deltas arrive (see `LAGS_PER_SWEEP`), so that this peer does not announce a recent
+        round for outdated weights.
+        """
         clock = self.clock
         before = self.status
         if not before.has_run_ended:
@@ -224,18 +250,26 @@ class AuxiliaryReplica(Replica):
         self._work_weight = MIN_WORK_WEIGHT
 
     def follow_momentum(self, lag_s: float) -> None:
-        """Take an outer step if one is due, given the members' lag. The weights rest while no deltas arrive."""
+        """Take an outer step if one is due, given the lag of the members' momentum in seconds.
+
+        No step is taken unless a delta has arrived since the last one, because nothing would correct the movement.
+        """
         now_s = self.clock.now()
         rate = (now_s - self._outer_s) / max(LAG_SHARE * lag_s, MIN_LAG_SWEEPS * self.sweep_s)
         if rate < 1 / OUTER_STEPS_PER_LAG or not self._has_new_delta:
             return
         self._outer_s = now_s
         self._has_new_delta = False
-        is_following = self.clock.is_done or self._work_weight == MIN_WORK_WEIGHT  # so it holds nobody back
+        # The momentum only serves to keep this peer from slowing the members down. It is turned off (a gain of 1) once
+        # they are done, and while this peer's work weight is too small to affect them.
+        is_following = self.clock.is_done or self._work_weight == MIN_WORK_WEIGHT
         outer_step(self.state, 1.0 if is_following else math.inf, min(1.0, rate), self._scratch)
 
     def observe_mixing(self, sweep_s: float, divergence: float | None) -> None:
-        """Update the measurements of the exchanges. The momentum does not make up for the time without any."""
+        """Update the measurements of the exchanges. See `Replica.observe_mixing`.
+
+        Time without exchanges does not count toward the next outer step, which would otherwise be too large.
+        """
         if self.sweep_s == math.inf:
             self._outer_s = self.clock.now()
         super().observe_mixing(sweep_s, divergence)
@@ -247,7 +281,10 @@ class AuxiliaryReplica(Replica):
         return RoundStats(0, math.nan, 0.0, 0, self.clock.round_s, local_update_norm(self.state), 0)
 
     def _project_frozen(self) -> Projection:
-        """Return the members' median if they load frozen tensors themselves, which this peer then does not have."""
+        """Return the fingerprint of the frozen tensors.
+
+        If each member loads these tensors itself, this peer does not have them, and uses the members' median instead.
+        """
         if self.state.unshared_signs and self._frozen:
             return tuple(map(median_low, zip(*self._frozen, strict=True)))
         return super()._project_frozen()

@@ -26,6 +26,7 @@ MAX_ASPECT_RATIO = 16
 """A matrix with a higher ratio of its sides is taken for an embedding or an adapter, whatever its name."""
 
 MIN_SIDE = 16
+"""A matrix with fewer rows or columns than this is not projected."""
 
 MAX_FACTOR = 2**21
 """Maximum number of elements of QᵀW, which has to fit in one batch of an exchange."""
@@ -59,7 +60,11 @@ class Bases:
         self._shapes = basis_shapes(shapes_of(weights), rank)
 
     def update(self, local_update: Callable[[Tensor], Tensor], optimizer: torch.optim.Optimizer) -> None:
-        """Take LoRDO's basis of each weight if it has the right rank, and otherwise compute one in the same way."""
+        """Update the basis of each weight at the end of a round.
+
+        If the optimizer is LoRDO and has a basis of the right rank, that basis is copied. Otherwise, `next_basis` is
+        applied to the weight's local update.
+        """
         bases = {}
         for name, shape in self._shapes.items():
             weight = self._weights[name]

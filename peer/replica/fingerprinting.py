@@ -21,7 +21,10 @@ from peer.net.records.fingerprint import MAX_VALUE, SIZE, Projection
 from peer.replica.state import State
 
 WIDTH = 4093
-"""Length of the vector into which the tensors are summed. A prime does not line up with the rows of a matrix."""
+"""Length of the vector into which the tensors are summed.
+
+It is prime, so that the elements of one column of a matrix are spread over the whole vector.
+"""
 
 CHUNK = SIZE * WIDTH
 
@@ -42,7 +45,7 @@ def project_weights(tensors: Mapping[str, Tensor]) -> Projection:
 
 
 def project_frozen(tensors: Mapping[str, Tensor], folds: Iterable[Tensor] = ()) -> Projection:
-    """Return a projection in which each tensor has the same weight, so that a large one does not hide a small one.
+    """Return a projection of the frozen tensors. Each is normalized, so that a large one does not hide a small one.
 
     `folds` are the results of `fold_frozen` for further tensors.
     """
@@ -55,6 +58,7 @@ def fold_frozen(name: str, tensor: Tensor) -> NDArray[np.float64]:
     folded, norm = _fold(name, tensor)
     if norm:
         folded /= norm
+        # Normalizing has removed the scale, so the norm is added separately to detect a tensor that was rescaled.
         folded[_offset(f"{name} norm")] += math.log(norm)
     return folded
 
@@ -80,7 +84,8 @@ def _read_chunks(tensor: Tensor) -> Iterator[NDArray[np.float64]]:
 
 def _project(folded: NDArray[np.float64]) -> Projection:
     values = (np.einsum("sc,c->s", _sign_matrix("project"), folded) / math.sqrt(SIZE)).clip(-MAX_VALUE, MAX_VALUE)
-    return tuple(values.astype(np.float32).tolist())  # as in a message
+    # Round to float32, so that the values do not change when they are sent to another peer.
+    return tuple(values.astype(np.float32).tolist())
 
 
 @cache

@@ -1,4 +1,4 @@
-"""Samples of frozen parameters, which name one that differs between peers or changes during training.
+"""Samples of frozen parameters, used to identify a parameter that differs between peers or changes during training.
 
 A sample costs almost nothing, even for a base model of many gigabytes. It recognizes a tensor that was drawn at random
 or that is updated as a whole. Smaller differences are found by the fingerprint at the end of the run.
@@ -26,7 +26,8 @@ def sample_values(tensors: Mapping[str, Tensor]) -> Tensors:
     for name, tensor in tensors.items():
         is_plain = type(tensor.detach()) is type(torch.empty(0, device=tensor.device))
         if is_plain and tensor.is_floating_point() and tensor.layout == torch.strided and not tensor.is_meta:
-            step = tensor.numel() // SAMPLE_SIZE | 1  # An odd step does not line up with the rows.
+            # Row lengths are usually even, so an odd step avoids taking every sample from the same column.
+            step = tensor.numel() // SAMPLE_SIZE | 1
             samples[name] = tensor.detach().reshape(-1)[::step][:SAMPLE_SIZE].to("cpu", torch.float32, copy=True)
     return samples
 

@@ -22,7 +22,10 @@ MIN_ROUNDS, MAX_ROUNDS = 4, 50
 """Number of rounds from which the usual training loss and its noise are estimated."""
 
 NOISE_FACTOR = 8.0
-"""A training loss is excessive if it has doubled, plus this multiple of its mean change from round to round."""
+"""A training loss is excessive if it exceeds twice the usual loss by this multiple of the noise.
+
+The noise is the mean absolute change of the loss from one round to the next.
+"""
 
 EXCESSIVE_ROUNDS = 2
 """Number of consecutive rounds with an excessive training loss that count as an explosion."""
@@ -95,14 +98,16 @@ class ValidationMonitor:
         if loss <= with_margin(self.best.loss, TOLERANCE):
             self.alarms = frozenset()
             return self.best
-        # Larger steps raise both losses, whereas overfitting opens a gap that is larger than the training loss's noise.
+        # A step size that is too large raises both losses. Overfitting raises only the validation loss, so it is
+        # reported only if the training loss is clearly below the best validation loss and has not risen since.
         has_gap = with_margin(training_loss, TOLERANCE) < self.best.loss
         has_training_loss_risen = training_loss > self._best_training_loss
         if self.best.loss < self._recent[0][0] < previous < loss and has_gap and not has_training_loss_risen:
             self.alarms |= {"overfitting"}
         lowest_loss, earlier_training_loss = min(self._recent)
         if loss > with_margin(self.best.loss if training_loss >= self.best.loss else lowest_loss, SPIKE):
-            # Overfitting begins with a new low of the training loss, and explains the rise until that loss returns.
+            # A sudden rise counts as overfitting if the training loss has fallen meanwhile. Unless the overfitting
+            # alarm is already active, the training loss must also be the lowest of the recent measurements.
             is_new_low = all(training_loss <= each for _, each in self._recent)
             is_overfitting = (is_new_low or "overfitting" in self.alarms) and training_loss < earlier_training_loss
             self.alarms |= {"overfitting" if has_gap and is_overfitting else "loss-spike"}

@@ -98,7 +98,10 @@ def check_unchanged(model: nn.Module, weights: Tensors, device: torch.device) ->
 
 
 class FrozenGuard:
-    """Notices if the script changes a frozen parameter that is shared. No peer could download such a model."""
+    """Detects changes to the frozen parameters that are sent to joining peers.
+
+    Joiners verify these parameters against their initial hash, so they would reject a model in which one has changed.
+    """
 
     def __init__(self, model: nn.Module, names: Collection[str]) -> None:
         self._model = model
@@ -149,7 +152,10 @@ class LoadGuard:
             )
 
     def __reduce__(self) -> tuple[object, ...]:
-        """In a copy or a pickle of the model, become a built-in function that ignores its arguments."""
+        """Replace this hook with a no-op (`"".format`) when the model is copied or pickled.
+
+        The copy can then load weights, and unpickling it does not require peerloom.
+        """
         return getattr, ("", "format")
 
 

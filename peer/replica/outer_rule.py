@@ -5,7 +5,7 @@
 * **Every step moves the swarm's mean equally far.** Let v be a peer's speed relative to the fastest peer. Its work
   weight is √v and its learning rate is multiplied by 1 / √v, so their product is the same for all peers, and so is the
   noise that each peer adds per second.
-* **A large batch counts for what it holds.** With Adam or Muon, a batch that is k times as large gives a step of the
+* **Tokens count equally at any batch size.** With Adam or Muon, a batch that is k times as large gives a step of the
   same length with √k times the signal. The work weight supplies the other √k, so the learning rate makes up only for
   fewer steps, and not for smaller batches. See also `BATCH_EXPONENT`.
 * **The step size follows the measured divergence** (consensus control; Kong et al., arXiv:2102.04828). A swarm can take
@@ -23,7 +23,11 @@ from statistics import fmean
 from peer.run.definition import OuterConfig
 
 SWEEPS_PER_LAG = 5.0
-"""The automatic lag, in sweeps. With a shorter lag, the momentum would hold a peer's own noise and overshoot deltas."""
+"""The automatic lag, in sweeps.
+
+With a shorter lag, the momentum would amplify a peer's own noise before exchanges have averaged it out, and would carry
+the weights too far in the direction of each delta.
+"""
 
 LAGS_PER_RUN = 40
 MAX_IDLE_LAG_ROUNDS = 5.0
@@ -55,7 +59,8 @@ One peer's claim could otherwise give the whole swarm the highest learning rate.
 BATCH_EXPONENT = 0.25
 """A peer's learning rate and weight decay each grow with this power of its batch, relative to `Run.tuned_step_work`.
 
-A batch that is k times as large then does what k peers do: their steps grow by k^¾, and averaging divides them by √k.
+A peer with k times the batch then behaves like a swarm of k peers. Such a swarm takes steps that are k^¾ times as
+large, and averaging divides their noise by √k, which leaves a factor of k^¼.
 """
 
 MAX_SHORT_RUN_DECAY = 4.0

@@ -8,7 +8,10 @@ _BF16_CAPABILITY = (8, 0)
 _TENSOR_CORE_CAPABILITY = (7, 0)
 
 _AMD_WITHOUT_BF16 = ("gfx8", "gfx900", "gfx902", "gfx906", "gfx909", "gfx90c", "gfx10")
-"""Architectures up to Vega and RDNA 2 (RX 6000). ROCm's compute capabilities do not tell them from later ones."""
+"""AMD architectures without native bfloat16, which are those up to Vega and RDNA 2 (RX 6000).
+
+They are listed by name, because the compute capability that ROCm reports does not distinguish them from later ones.
+"""
 
 
 def matmul_dtype(device: torch.device) -> torch.dtype:

@@ -69,7 +69,10 @@ MIN_SCHEDULED_SHARE = 0.8
 """A loop that ends before this fraction of a run with a learning rate schedule causes a warning."""
 
 SPREADING_SWEEPS = 4
-"""Work counts as recent for `max_lag` rounds and this many sweeps, in which gossip carries it to the other peers."""
+"""Number of sweeps that work is assumed to need to reach all peers.
+
+Work counts as recent for this long plus `max_lag` rounds (see `StateSummary.recent_tokens`).
+"""
 
 WEIGHT_KEY = "peer.work_weight"
 """Key in `State.extra` of the work weight of a peer that has completed the run."""
@@ -269,7 +272,10 @@ class Replica:
         self._notify()
 
     def follow_round(self, round: int) -> None:
-        """Advance the round of a replica that does not train. Its anchor follows, as it takes no outer steps."""
+        """Advance the round of a replica that does not train.
+
+        Such a replica takes no outer steps, which would update its anchor, so the anchor is set to the weights here.
+        """
         outer_step(self.state, gain=1.0, rate=1.0, scratch=self._scratch)
         self.clock.set_round(max(self.state.round, min(round, self.clock.amendment.last_round(self.run.rounds))))
         self._settle_work()
@@ -383,13 +389,17 @@ class Replica:
         if loss is not None:
             self._losses.append(loss.detach() if isinstance(loss, Tensor) else float(loss))
         seconds = self.clock.count_step(work)
-        # The partners would not believe more, and a peer whose count ran ahead of theirs would split the run.
+        # Partners count work only up to `max_speed`, so this peer applies the same limit to itself. If its count ran
+        # ahead of theirs, its model would be taken for a fork.
         believed = min(work, self.max_speed * max(seconds, self.clock.step_s))
         self.state.counter = self.state.counter.add(self._peer_id, math.ceil(believed))
         self.weights_status = "trained"
 
     def count_exchange(self, work: WorkCounter, slices: Sequence[int], slice_count: int, share: float = 1.0) -> None:
-        """Count the work that a delta has brought, as fast as the other peers could have done it at `max_speed`.
+        """Add the partner's work to the counter after its delta has been applied.
+
+        The partner's counter cannot be verified, so the count grows no faster than if all other peers worked at
+        `max_speed`.
 
         See `WorkCounter.merge` for the arguments.
         """
@@ -723,7 +733,11 @@ class Replica:
         self.reopen()
 
     def back_up(self, sole_source: str | None = None) -> None:
-        """Keep trained weights that are about to be given up, possibly on the word of the one member `sole_source`."""
+        """Pass the state to the `backup_hooks` before its weights are replaced, unless they are untrained or missing.
+
+        `sole_source` is the id of the member that supplies the new weights, if no other member has them. Only an
+        auxiliary peer uses it.
+        """
         if self.weights_status == "trained":
             for hook in self.backup_hooks:
                 hook(self.state)
@@ -739,7 +753,8 @@ class Replica:
 
         Args:
             round: The new round.
-            gap_tokens: A difference from their count that averaging is meant to close. It counts as recent work.
+            gap_tokens: The amount by which the other peers' count exceeds this peer's. It is reported as recent work,
+                so that the models are not taken for forks while averaging closes the gap.
         """
         state = self.state
         self.clock.set_round(round)

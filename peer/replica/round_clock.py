@@ -69,9 +69,10 @@ class RoundClock:
         self.begin_round()
 
     def cut_short(self, round: int) -> None:
-        """End a round with the next step, because other peers have ended it. They then also end the run together.
+        """End the given round after the next step, because other peers have already ended it.
 
-        Between two calls to `resume`, a peer gains no more time than averaging can bridge.
+        This keeps the peers' rounds aligned, so that they also end the run together. Between two calls to `resume`, the
+        total time that is cut is limited to about `max_lag` + 1 rounds, which is a gap that averaging can still close.
         """
         if round == self.round and self._run.round_seconds and self._spare_rounds > 0 and self._due_s > self.now():
             self._spare_rounds -= (self._due_s - self.now()) / self._run.round_seconds
@@ -261,7 +262,7 @@ class RoundClock:
 
     @property
     def _spent_rounds(self) -> float:
-        """The round that the spent budget implies at least, so that a fast swarm still has `MIN_ROUNDS` rounds."""
+        """The lowest round that matches the spent token budget, so that even a fast swarm has `MIN_ROUNDS` rounds."""
         rounds = min(MIN_ROUNDS, self.amendment.rounds or self._run.rounds)
         spent = rounds * self._state.tokens / (self.budget or math.inf)
         return min(spent, rounds, self.amendment.last_round(self._run.rounds))

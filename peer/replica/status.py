@@ -1,4 +1,4 @@
-"""What other threads may know about a replica."""
+"""The snapshot of a replica's progress that threads other than the training thread can read safely."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ class ReplicaStatus(NamedTuple):
 
     Attributes:
         weights: Whether the weights are newly initialized, trained or missing (see `StateSummary.weights`).
-        revision: Number of times the state has been replaced.
+        revision: A counter that increases whenever the state is replaced or moved to another round. A delta or a
+            command that was prepared for an earlier revision is outdated.
         busy_s: Duration of a step without the idle time that `peer.replica.step_pacing` adds.
         has_run_ended: Whether the replica has completed the run.
         has_loop_ended: Whether the training loop has announced that it takes no more steps.

@@ -8,7 +8,7 @@ step without it (`ReplicaStatus.busy_s`), or else steps and sweeps would prolong
 """
 
 MAX_LEAD = 1.25
-"""Steps that a peer takes for each step of its slowest partner.
+"""Maximum number of steps that a peer takes for each step of its slowest partner.
 
 The speed that a partner reports includes its own idle time. With a lead above 1, peers speed up again after the slowest
 one has left.
@@ -18,7 +18,7 @@ MAX_SLOWDOWN = 4.0
 """Largest factor by which a slow partner, or one that claims to be slow, prolongs this peer's steps."""
 
 MIN_SWEEP_S = 1.0
-"""The sweep that counts if it is shorter, or if a peer knows of no partner yet.
+"""Lower bound on the duration of a sweep in `min_step_s`, which also applies while a peer knows of no partner.
 
 Peers take seconds to learn of each other and of their progress. In that time, a GPU could get many rounds ahead.
 """

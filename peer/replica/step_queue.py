@@ -25,7 +25,7 @@ class StepQueue:
 
     Attributes:
         owner: Lock held by the training thread. Other threads acquire it only at shutdown.
-        turns: Number of calls to `serve`. It does not change while the training loop is busy with other work.
+        turns: Number of calls to `serve`. Other threads watch it to tell whether the training loop is still responsive.
         is_idle: Whether the training thread is waiting for jobs.
     """
 

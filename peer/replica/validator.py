@@ -89,7 +89,8 @@ class Validator:
         private_eval_fn: Like `eval_fn`, but on data that other peers cannot know. It defaults to `eval_fn`.
         observer: Measures the first and the final model.
         default_dataset: Dataset identifier used if `eval_fn` has no ``dataset`` attribute.
-        min_cost_s: Minimum time that a measurement counts against `VALIDATION_SHARE`. A simulated one takes no time.
+        min_cost_s: Minimum time that a measurement counts against `VALIDATION_SHARE`. Simulations need it, because a
+            measurement takes no virtual time.
     """
 
     def __init__(
@@ -203,7 +204,11 @@ class Validator:
         return not self.is_advisory
 
     def remember_model(self, cancelled: Callable[[], bool] = bool) -> MeasuredModel | None:
-        """Measure and copy the model. Returns None if that fails or if its loss says nothing about other models."""
+        """Measure and copy the model before the final averaging, for use with `restore_if_better`.
+
+        Returns None if that fails, or if the loss cannot tell which of two models is better because the validation set
+        is missing or advisory, or because the peers have different data.
+        """
         if self.replica.run.exchange.non_iid or self.is_advisory or not self.dataset:
             return None
         try:
@@ -283,14 +288,14 @@ class Validator:
                 self.initial = Validation(loss, 0, dataset) if loss is not None and math.isfinite(loss) else None
 
     def observe_start(self, cancelled: Callable[[], bool]) -> None:
-        """Show the observer the present model, unless it is a placeholder or final."""
+        """Let the observer measure the present model, unless its weights are missing or final."""
         status = self.replica.status
         if self.observer and status.weights != "missing" and not status.is_final:
             with self._eval_mode():
                 self.observer.observe_start(None if status.weights == "initial" else status.round, cancelled)
 
     def observe_end(self, cancelled: Callable[[], bool]) -> str | None:
-        """Show the observer the final model, log its event, and return its judgment."""
+        """Let the observer measure the final model, and return the defect that it finds (see `ModelObserver`)."""
         if self.observer is None:
             return None
         with self._eval_mode():
@@ -306,7 +311,7 @@ class Validator:
 
     @property
     def _series(self) -> tuple[int, int]:
-        """Training losses are comparable until the model is replaced or the data changes."""
+        """The revision and the data shard. Training losses are comparable only while both stay the same."""
         return self.replica.revision, self.replica.state.shard
 
 
@@ -353,7 +358,8 @@ def _swap_tensors(own: Mapping[str, Tensor], other: Mapping[str, Tensor], folder
     detached = {name: own[name].data for name in changed if not can_overwrite(own[name], other[name])}
     kept = temporary_copy({name: own[name] for name in changed if name not in detached}, folder)
     try:
-        for name in changed:  # `other` may compute its tensors on access.
+        # Copy one tensor at a time, because `other` may compute each of them on access, which takes memory.
+        for name in changed:
             copy_tensors(own, {name: other[name]})
         yield
     finally:

@@ -75,6 +75,7 @@ class WeightsLock:
         self._runtime = runtime.current()
         self._lock = self._runtime.condition()
         self._holder: int | None = None
+        # Number of updates that hold the lock or are waiting for it. New readers wait until it is 0.
         self._wanted = 0
         self._waited_s = 0.0
 

@@ -396,7 +396,11 @@ def _write_files(folder: Path, contents: Contents, chunks: Iterator[Chunk]) -> N
 
 
 def _checked_chunks(contents: Contents, cancelled: Callable[[], bool]) -> Iterator[Chunk]:
-    """Yield the chunks, checking each of them as `State.is_finite` would, and the optimizer state like the weights."""
+    """Yield the chunks, and raise `NonFiniteState` at the first one that is invalid.
+
+    The weights, the anchor and the optimizer state must be finite. As in `State.is_finite`, buffers may contain
+    infinity, but not NaN.
+    """
     for name, values in contents.chunks:
         if cancelled():
             raise Cancelled

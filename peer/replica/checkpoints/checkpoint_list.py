@@ -151,7 +151,10 @@ def save_number(path: Path) -> int:
 
 
 def is_copy(entry: CheckpointEntry | None) -> bool:
-    """Return whether a checkpoint has only weights, which were kept as the best or as replaced ones."""
+    """Return whether a checkpoint is a "best" or "replaced" copy of the weights, rather than a regular checkpoint.
+
+    As a sort key, this function puts the regular checkpoints first, which are preferred for resuming.
+    """
     return entry is not None and entry.kind != "regular"
 
 

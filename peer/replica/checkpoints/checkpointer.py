@@ -50,8 +50,8 @@ class Checkpointer:
         schedule: The schedule that determines when a checkpoint is due.
 
     Attributes:
-        has_skipped_best: Whether the write budget has kept the best weights so far from being saved. If so, the next
-            periodic checkpoint should be validated, so that it can take their place.
+        has_skipped_best: Whether weights with a new lowest loss were not saved because the write budget was exhausted.
+            If so, the caller should validate the next periodic checkpoint, so that it can become the best checkpoint.
     """
 
     def __init__(

@@ -29,6 +29,8 @@ MAX_REPLACED = 3
 """Maximum number of "replaced" checkpoints that take precedence over historical checkpoints."""
 
 DEFAULT_WEIGHT_COPIES = 10
+"""Number of weights-only checkpoints that fit in the default disk budget, in addition to two full ones."""
+
 AGE_RATIO = 2.0
 """A historical checkpoint is redundant if the ages of its two neighbors differ by at most this factor."""
 

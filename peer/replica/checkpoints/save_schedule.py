@@ -24,8 +24,8 @@ class WriteBudget:
     """A token bucket for disk writes. The first write is always allowed.
 
     Args:
-        bytes_per_day: Maximum total size of the allowed writes in any 24 hours. Writes that are too large for two
-            of them and a burst to fit are allowed once per day.
+        bytes_per_day: Maximum total size of the allowed writes in any 24 hours. If a write is so large that two of them
+            plus a burst would exceed this size, one write per day is allowed.
         burst_share: Fraction of `bytes_per_day` that may be written at once.
         clock: Function that returns monotonic time in seconds.
     """
@@ -42,9 +42,14 @@ class WriteBudget:
         return self._clock() >= self._due_s
 
     def charge(self, size_bytes: int) -> None:
-        """Count a write. A write that was not due, such as the checkpoint before a pause, only restarts the wait."""
+        """Count a write, and postpone the next one accordingly.
+
+        If the write was not due, such as the checkpoint before a pause, the wait starts again from now. The remainder
+        of the previous wait is not added to it.
+        """
         now_s = self._clock()
-        # A day can begin with a burst and end with a write that is paid for on the next day.
+        # A window of 24 hours can start with a burst and end with a write whose wait falls outside the window. Both are
+        # subtracted from the refill rate, so that no window exceeds the limit.
         daily_bytes = self._bytes_per_day - self._burst_bytes - size_bytes
         if size_bytes > daily_bytes:
             self._due_s = now_s + DAY_S
@@ -59,7 +64,8 @@ class SaveSchedule:
 
     Attributes:
         periodic: The write budget of full checkpoints.
-        best: The write budget of the best weights. Its burst is large, because short runs overfit most often.
+        best: The write budget of the best weights. It allows a large burst, so that a short run can save each new best
+            model. Short runs are the most likely to overfit, and thus to need these weights.
     """
 
     def __init__(

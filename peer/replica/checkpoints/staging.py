@@ -66,7 +66,8 @@ class StagingBuffer:
 class Blocks:
     """The source of memory for one checkpoint.
 
-    The page faults of new memory take several times as long as the copy. `preallocate` takes them on another thread.
+    Copying into newly allocated memory causes page faults, which take several times as long as the copy itself.
+    `preallocate` touches each page in advance on another thread, so that the training thread does not wait for them.
     """
 
     def __init__(self) -> None:
