@@ -113,11 +113,13 @@ class Admission:
         `refusal` is None if the present offer has been accepted, in which case its exchange must already be open.
         """
         if refusal is NO_BUDGET:
-            return min(self._pacer.refill_s(self._is_early(partner, offer)) + self._turn_s(offer), LONGEST_REST_S)
+            return min(
+                self._pacer.refill_s(self._is_early(partner, offer)) + self._wait_for_turn_s(offer), LONGEST_REST_S
+            )
         is_exhausted = refusal is BUSY if refusal else self._pacer.is_in_debt or not self._exchanges.free_slices()
-        return min(self._turn_s(offer), LONGEST_REST_S) if is_exhausted else 0.0
+        return min(self._wait_for_turn_s(offer), LONGEST_REST_S) if is_exhausted else 0.0
 
-    def _turn_s(self, offer: Offer) -> float:
+    def _wait_for_turn_s(self, offer: Offer) -> float:
         """Return the time for which an initiator should wait if this peer has nothing to spare.
 
         Faster peers would otherwise keep sending offers, and leave this peer no bandwidth for the partners of its own
@@ -166,7 +168,7 @@ class AuxiliaryAdmission(Admission):
         replica = self._replica
         if check_offer(offer, replica.run.run_id, replica.summary, replica.limits.max_lag, self._pacer.slices) is None:
             summary = StateSummary.from_wire(offer.summary)
-            if not self._find_current().keys() - {partner}:
+            if not self._find_current_reports().keys() - {partner}:
                 # No other member is averaging with this peer, so it backs up its model. Jobs run in order, which
                 # ensures that the backup is made before the partner's delta is applied.
                 replica.queue.post(partial(replica.rely_on, partner))
@@ -183,10 +185,10 @@ class AuxiliaryAdmission(Admission):
         reports = {name: each for name, each in self._reports.items() if name in online}
         self._suspects = find_suspects({name: each.report.accused for name, each in reports.items()}, members.count)
         revision = replica.status.revision
-        current = [each for name, each in self._find_current().items() if name not in self._suspects]
+        current = [each for name, each in self._find_current_reports().items() if name not in self._suspects]
         if recent := [each.report for each in current if each.revision == revision]:
             median = median_report(recent[-RECENT_REPORTS:])
-            replica.queue.send("report", partial(self._follow, median, len(recent), revision))
+            replica.queue.send("report", partial(self._follow_report, median, len(recent), revision))
         return self._suspects
 
     def choose_slices(self, partner: str, offer: Offer) -> Sequence[int] | Refusal:
@@ -194,7 +196,9 @@ class AuxiliaryAdmission(Admission):
         exchanges = self._exchanges
         if partner in self._suspects:
             return SUSPECTED
-        if not (count := min(offer.max_slices, self._pacer.slices_to_accept(False))) or self._is_greedy(partner):
+        if not (count := min(offer.max_slices, self._pacer.slices_to_accept(False))) or self._has_exceeded_share(
+            partner
+        ):
             return NO_BUDGET
         if exchanges.is_busy or exchanges.jobs >= self._replica.max_jobs:
             return BUSY
@@ -215,7 +219,7 @@ class AuxiliaryAdmission(Admission):
         """Return how long an initiator should wait after its offer has been declined."""
         return min(self._pacer.refill_s(False), LONGEST_REST_S) if refusal is NO_BUDGET else 0.0
 
-    def _find_current(self) -> dict[str, _Received]:
+    def _find_current_reports(self) -> dict[str, _Received]:
         """Return the recent reports of the members that are present and within `max_lag` rounds of this peer.
 
         Other reports are left out, because a member that has stopped would keep the median round from advancing.
@@ -227,7 +231,7 @@ class AuxiliaryAdmission(Admission):
         round = replica.status.round
         return {name: each for name, each in recent.items() if replica.limits.are_near(each.report.round, round)}
 
-    def _follow(self, report: Report, reporters: int, revision: int) -> None:
+    def _follow_report(self, report: Report, reporters: int, revision: int) -> None:
         """Apply the median report to the replica, unless its state has been replaced since the reports arrived."""
         if self._replica.revision == revision:
             if reporters > 1:
@@ -235,7 +239,7 @@ class AuxiliaryAdmission(Admission):
             self._replica.follow_progress(report.round, report.is_done)
             self._replica.follow_momentum(report.lag_s)
 
-    def _is_greedy(self, partner: str) -> bool:
+    def _has_exceeded_share(self, partner: str) -> bool:
         """Return whether a partner has had far more than its share, which would give it too much influence."""
         table = self._stats.table
         if (now_s := runtime.monotonic()) >= self._period_end_s:

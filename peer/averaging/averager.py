@@ -42,7 +42,7 @@ from peer.averaging.negotiation import (
 from peer.averaging.neighbors import DEGREE
 from peer.averaging.observer import OBSERVE_S, SwarmObserver
 from peer.averaging.open_exchanges import BUSY, OpenExchanges
-from peer.averaging.outcomes import ANSWER_S, PASSING, Counts, ExchangeStats, outcome_message, query_outcome
+from peer.averaging.outcomes import ANSWER_S, TRANSIENT, Counts, ExchangeStats, outcome_message, query_outcome
 from peer.averaging.pacing import BandwidthBudget, Pacer, Pacers
 from peer.averaging.partners import PartnerTable
 from peer.averaging.projection import ProjectedModel
@@ -96,7 +96,7 @@ AUXILIARY_WEIGHT_SLACK = 2.0
 Both derive the weight from the members' records, but read them at different times, so their results can differ.
 """
 
-MIN_HELD = 4
+MIN_HELD_SLICES = 4
 """Minimum number of slices that an unanswered offer reserves. Above that, it reserves twice as many as it asks for."""
 
 MAX_PROJECTING_SLICES = 4
@@ -283,7 +283,7 @@ class Averager:
         stream: Stream | None = None
         try:
             stream = await self._members.dial(partner)
-            self._locate(exchange, stream.is_local)
+            self._correct_bucket(exchange, stream.is_local)
             if (offer := self._make_offer(exchange, stream.is_relayed)) is None:
                 return
             sent_s = runtime.monotonic()
@@ -327,7 +327,7 @@ class Averager:
         self._open.add(exchange)
         return exchange
 
-    def _locate(self, exchange: Exchange, is_local: bool) -> None:
+    def _correct_bucket(self, exchange: Exchange, is_local: bool) -> None:
         """Charge an offer to the right token bucket, once it is known whether its stream is on the local network."""
         if is_local != exchange.is_local:
             self._reserve(exchange, 0.0)
@@ -353,7 +353,7 @@ class Averager:
             count = self._random.randint(math.ceil(count / 2), count)
         # Only the first few free slices are reserved. If there are other peers, the offer nevertheless lists all free
         # slices, because the responder may be exchanging the reserved ones with a third peer.
-        exchange.slices = free[: max(2 * count, MIN_HELD)]
+        exchange.slices = free[: max(2 * count, MIN_HELD_SLICES)]
         exchange.projections = [] if exchange.is_auxiliary else self._find_projections(count)[: 2 * count]
         offer = Offer(
             protocol=PROTOCOL,
@@ -424,14 +424,14 @@ class Averager:
         admission = self._local_admission if is_local else self._admission
         admission.record_offer(partner, offer)
         own = self._replica.summary
-        slices = self._check(partner, offer, own) or admission.choose_slices(partner, offer)
+        slices = self._check_initiator(partner, offer, own) or admission.choose_slices(partner, offer)
         if isinstance(slices, Refusal):
             # An auxiliary peer's work weight grows with its rate of sweeps, and a higher weight lets more exchanges
             # share a slice. Counting the declined slices as exchanged lets the weight grow until it meets the demand.
             if slices is CROWDED:
                 self._observer.sweeps.record(min(offer.max_slices, len(offer.slices)), runtime.monotonic())
             # Transient refusals and bans are counted by the initiator.
-            if slices.reason not in (*PASSING, "banned"):
+            if slices.reason not in (*TRANSIENT, "banned"):
                 self._stats.declined(partner, slices)
             wait_ms = int(1000 * admission.retry_after_s(partner, offer, slices))
             return Answer(reason=slices.reason, detail=slices.detail, round=own.round, retry_after_ms=wait_ms), None
@@ -454,7 +454,7 @@ class Averager:
         answer.retry_after_ms = int(1000 * admission.retry_after_s(partner, offer, None))
         return answer, exchange
 
-    def _check(self, partner: str, offer: Offer, own: StateSummary) -> Refusal | None:
+    def _check_initiator(self, partner: str, offer: Offer, own: StateSummary) -> Refusal | None:
         """Return the reason why this peer cannot exchange with the initiator at all, if there is one."""
         if self._leaving:
             return Refusal("stopping", "this peer is leaving the swarm; try another peer")
@@ -590,7 +590,7 @@ class Averager:
             self.table.record_busy(exchange.partner, runtime.monotonic(), exchange.retry_after_s)
 
     def _record_failure(self, exchange: Exchange, refusal: Refusal) -> None:
-        if exchange.declined is not None or refusal.reason in PASSING:
+        if exchange.declined is not None or refusal.reason in TRANSIENT:
             self._stats.declined(exchange.partner, refusal, *exchange.bytes, exchange.retry_after_s)
         else:
             self._stats.failed(exchange, refusal)

@@ -63,10 +63,10 @@ class DivergenceMonitor:
         """Record the divergence of an exchange of that many slices, and return whether the alarm state changed."""
         self._divergences.add(partner, divergence)
         median = self.median or 0.0
-        if not self._is_beyond(median):
+        if not self._is_past_threshold(median):
             self._slices_beyond = 0
         # The median reacts late, so an exchange counts only if its own divergence is past the threshold too.
-        elif self._is_beyond(divergence):
+        elif self._is_past_threshold(divergence):
             self._slices_beyond += slices
         if self._slices_beyond < MIN_SLICES:
             return False
@@ -74,7 +74,7 @@ class DivergenceMonitor:
         self.warning = None if self.warning else _advice(median)
         return True
 
-    def _is_beyond(self, divergence: float) -> bool:
+    def _is_past_threshold(self, divergence: float) -> bool:
         """Return whether a divergence is past the threshold at which the alarm would change its state."""
         return divergence < ALARM_OFF if self.warning else divergence > ALARM_ON
 

@@ -71,8 +71,8 @@ class Matchmaker:
         own = self._replica.summary
         round_s = self._replica.status.round_s
         max_lag = self._replica.limits.max_lag + (int(self._members.record_age_s / round_s) if round_s else 0)
-        neighbors = self._keep_side(self._select_neighbors(own, max_lag), is_local)
-        if not (auxiliaries := self._keep_side(self._members.auxiliaries, is_local)):
+        neighbors = self._filter_by_locality(self._select_neighbors(own, max_lag), is_local)
+        if not (auxiliaries := self._filter_by_locality(self._members.auxiliaries, is_local)):
             return self._choose_among(neighbors, own, max_lag)
         is_trusted = any(self._stats.trust.is_trusted(each.peer_id) for each in auxiliaries)
         share = LIMITED_SHARE if pacer.is_upload_limited and is_trusted else AMPLE_SHARE
@@ -99,7 +99,7 @@ class Matchmaker:
         """
         if exchange.applied and exchange.is_relayed is not None:
             self._table.touch(exchange.partner).is_relayed = exchange.is_relayed
-        shares_bandwidth = not exchange.is_local or self._keep_side(self._members.auxiliaries, True)
+        shares_bandwidth = not exchange.is_local or self._filter_by_locality(self._members.auxiliaries, True)
         if (exchange.applied and shares_bandwidth) or exchange.is_auxiliary:
             size_bytes = exchange.bytes[0] if exchange.applied else exchange.reserved_bytes
             self._uploads.append((exchange.is_auxiliary, size_bytes))
@@ -111,7 +111,7 @@ class Matchmaker:
             if backoff.failures and not backoff.offenses:
                 self._table.reset_failures(member.peer_id)
 
-    def _keep_side(self, members: Sequence[Member], is_local: bool) -> list[Member]:
+    def _filter_by_locality(self, members: Sequence[Member], is_local: bool) -> list[Member]:
         """Return the members that are on the local network if `is_local` is True, and all other members otherwise."""
         return [each for each in members if bool(self._table.get(each.peer_id).is_local) == is_local]
 
@@ -167,8 +167,8 @@ class Matchmaker:
     def _can_offer_to(self, member: Member) -> bool:
         exchanges = self._exchanges
         partner = member.peer_id
-        is_dialed = self._members.network.reachability.route in ("direct", "mapped")
-        if is_dialed and not member.is_dialed and self._table.get(partner).is_relayed:
+        is_reachable = self._members.network.reachability.route in ("direct", "mapped")
+        if is_reachable and not member.is_dialed and self._table.get(partner).is_relayed:
             # This peer can reach the partner only through a relay, whereas the partner can dial it directly. It
             # therefore leaves the offers to the partner.
             return False

@@ -22,7 +22,7 @@ from peer.net.wire.peer_pb2 import Inquiry, Message, Outcome
 from peer.system import runtime
 from peer.system.event_log import EventLog
 
-PASSING = ("busy", "starting", "stopping", "budget")
+TRANSIENT = ("busy", "starting", "stopping", "budget")
 """Refusal reasons that indicate a transient condition. The partner is not penalized for them."""
 
 OFFENSES = ("malformed", "non-finite", "oversized", "proportion", "replayed")
@@ -72,7 +72,7 @@ class ExchangeStats:
         self.now = now
         self.divergence = DivergenceMonitor()
         self._refusals: deque[Refusal] = deque(maxlen=RECENT_REFUSALS)  # since the last completed exchange
-        self._no_partner = ""
+        self._no_partner_reason = ""
         self._alarms: set[str] = set()
         self._reported: dict[str, str] = {}
 
@@ -91,7 +91,7 @@ class ExchangeStats:
         self.counts.exchanges += 1
         self.table.record_exchange(exchange.partner)
         self.table.reset_failures(exchange.partner)
-        self._no_partner = ""
+        self._no_partner_reason = ""
         self._log(exchange)
         self._refusals.clear()
         is_counted = exchange.divergence is not None and self.trust.is_trusted(exchange.partner)
@@ -106,14 +106,14 @@ class ExchangeStats:
         """Record an offer declined by either side and avoid the partner for `retry_after_s` seconds."""
         self._count(bytes_sent, bytes_received)
         self.counts.declined += 1
-        self._score(partner, refusal, retry_after_s)
+        self._back_off(partner, refusal, retry_after_s)
         self._log(Skip(partner, "declined", refusal.reason, refusal.detail, bytes_sent, bytes_received))
 
     def failed(self, exchange: Exchange, refusal: Refusal) -> None:
         """Record an exchange that failed or whose outcome is unknown."""
         self._count(*exchange.bytes)
         self.counts.failed += 1
-        self._score(exchange.partner, refusal, record_expires_s=exchange.record_expires_s)
+        self._back_off(exchange.partner, refusal, record_expires_s=exchange.record_expires_s)
         exchange_id = exchange.exchange_id.hex()
         self._log(Skip(exchange.partner, "failed", refusal.reason, refusal.detail, *exchange.bytes, exchange_id))
 
@@ -121,9 +121,9 @@ class ExchangeStats:
         """Log that no partner is available. The same reason is not logged repeatedly."""
         if refusal.reason not in ("alone", "backoff"):
             self._refusals.append(refusal)
-        if refusal.reason not in (self._no_partner, "backoff"):
+        if refusal.reason not in (self._no_partner_reason, "backoff"):
             self._log(Skip(None, "declined", refusal.reason, refusal.detail))
-            self._no_partner = refusal.reason
+            self._no_partner_reason = refusal.reason
 
     def check_minimum(self, what: str, value: float, minimum: float, detail: str) -> None:
         """Raise an alarm if a value is below its minimum, and clear it once the value reaches twice the minimum."""
@@ -155,10 +155,12 @@ class ExchangeStats:
         self.counts.bytes_sent += bytes_sent
         self.counts.bytes_received += bytes_received
 
-    def _score(self, partner: str, refusal: Refusal, retry_after_s: float = 0.0, record_expires_s: float = 0.0) -> None:
+    def _back_off(
+        self, partner: str, refusal: Refusal, retry_after_s: float = 0.0, record_expires_s: float = 0.0
+    ) -> None:
         """Record a refusal, and back off from the partner for a time that depends on how serious the reason is."""
         self._refusals.append(refusal)
-        if refusal.reason in PASSING:
+        if refusal.reason in TRANSIENT:
             self.table.record_busy(partner, self.now(), retry_after_s)
         elif refusal.reason in OFFENSES:
             self.table.record_offense(partner, self.now())

@@ -83,7 +83,7 @@ class PartnerTrust:
 
     def trust(self, partner: str) -> float:
         """Return the factor, from 0 to 1, by which a partner's next delta is multiplied."""
-        record = self._table.get(partner).score or self._new_record()
+        record = self._table.get(partner).score or self._initial_score()
         share = (record.score - ZERO_TRUST_SCORE) / (FULL_TRUST_SCORE - ZERO_TRUST_SCORE)
         return 0.0 if record.is_reported else min(1.0, max(0.0, share))
 
@@ -98,12 +98,12 @@ class PartnerTrust:
     @property
     def distrusted(self) -> set[str]:
         """The partners whose deltas have clearly raised the loss, and that have not regained trust since."""
-        return {partner for partner, record in self._records.items() if record.is_reported}
+        return {partner for partner, record in self._scores.items() if record.is_reported}
 
     @property
     def accused(self) -> list[str]:
         """The partners that are not trusted because their deltas have raised the loss, starting with the worst."""
-        harmful = [name for name, record in self._records.items() if record.is_harmful and not self.is_trusted(name)]
+        harmful = [name for name, record in self._scores.items() if record.is_harmful and not self.is_trusted(name)]
         return sorted(harmful, key=lambda name: self._score_of(name).score)
 
     @property
@@ -121,7 +121,7 @@ class PartnerTrust:
     def record_effect(self, partner: str, effect: Effect) -> None:
         """Record the measured effect of a partner's delta."""
         row = self._table.touch(partner)
-        record = row.score = row.score or self._new_record()
+        record = row.score = row.score or self._initial_score()
         was_new = record.is_new
         record.add(effect, self._threshold)
         if was_new:
@@ -153,12 +153,12 @@ class PartnerTrust:
 
         if not is_lasting(self._newcomers):
             self._table.touch(NEWCOMERS).score = None
-        for partner, record in self._records.items():
+        for partner, record in self._scores.items():
             if not is_lasting(record):
-                self._table.touch(partner).score = self._new_record() if record.is_new else PartnerScore()
+                self._table.touch(partner).score = self._initial_score() if record.is_new else PartnerScore()
 
     @property
-    def _records(self) -> dict[str, PartnerScore]:
+    def _scores(self) -> dict[str, PartnerScore]:
         return {name: row.score for name, row in self._table.items() if row.score and name != NEWCOMERS}
 
     @property
@@ -182,7 +182,7 @@ class PartnerTrust:
         benefit = median_high([0.0, *(record.mean_benefit for record in voters)])
         self._threshold = benefit - MARGIN * abs(benefit)
 
-    def _new_record(self) -> PartnerScore:
+    def _initial_score(self) -> PartnerScore:
         """Return the score of a new identity, which inherits the newcomers' shared score if that is negative."""
         if self._newcomers.score >= 0:
             return PartnerScore()

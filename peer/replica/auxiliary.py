@@ -123,8 +123,8 @@ class AuxiliaryReplica(Replica):
         self.has_new_round = False
         self._work_weight = MIN_WORK_WEIGHT
         self._max_partner_weight = MIN_WORK_WEIGHT
-        self._frozen: list[Projection] = []
-        self._outer_s = 0.0  # time of the last outer step
+        self._frozen_projections: list[Projection] = []
+        self._last_outer_step_s = 0.0  # time of the last outer step
         self._has_new_delta = False
         self._applied_sweeps = 0.0  # since the last state was loaded
         # The round may advance while this balance is positive. Applied deltas raise it, and each round costs 1.
@@ -156,7 +156,7 @@ class AuxiliaryReplica(Replica):
 
     def observe_swarm(self, sample: Sequence[Member], peers: int, idle: Collection[str] = ()) -> None:
         """Derive this peer's weight from the records of the members. See `Replica.observe_swarm` for the arguments."""
-        self._frozen = [each.summary.fingerprint.frozen for each in sample if each.summary.fingerprint]
+        self._frozen_projections = [each.summary.fingerprint.frozen for each in sample if each.summary.fingerprint]
         self._peers = peers
         claims = [each.summary.work_weight for each in sample if each.peer_id not in idle]
         if weights := list(map(super().cap_weight, claims)):
@@ -255,10 +255,10 @@ class AuxiliaryReplica(Replica):
         No step is taken unless a delta has arrived since the last one, because nothing would correct the movement.
         """
         now_s = self.clock.now()
-        rate = (now_s - self._outer_s) / max(LAG_SHARE * lag_s, MIN_LAG_SWEEPS * self.sweep_s)
+        rate = (now_s - self._last_outer_step_s) / max(LAG_SHARE * lag_s, MIN_LAG_SWEEPS * self.sweep_s)
         if rate < 1 / OUTER_STEPS_PER_LAG or not self._has_new_delta:
             return
-        self._outer_s = now_s
+        self._last_outer_step_s = now_s
         self._has_new_delta = False
         # The momentum only serves to keep this peer from slowing the members down. It is turned off (a gain of 1) once
         # they are done, and while this peer's work weight is too small to affect them.
@@ -271,7 +271,7 @@ class AuxiliaryReplica(Replica):
         Time without exchanges does not count toward the next outer step, which would otherwise be too large.
         """
         if self.sweep_s == math.inf:
-            self._outer_s = self.clock.now()
+            self._last_outer_step_s = self.clock.now()
         super().observe_mixing(sweep_s, divergence)
 
     def end_round(self) -> RoundStats:
@@ -285,6 +285,6 @@ class AuxiliaryReplica(Replica):
 
         If each member loads these tensors itself, this peer does not have them, and uses the members' median instead.
         """
-        if self.state.unshared_signs and self._frozen:
-            return tuple(map(median_low, zip(*self._frozen, strict=True)))
+        if self.state.unshared_signs and self._frozen_projections:
+            return tuple(map(median_low, zip(*self._frozen_projections, strict=True)))
         return super()._project_frozen()
