@@ -171,7 +171,8 @@ class ModuloCodec:
 
         The step is 0 if the sketch shows no difference between the two peers' copies of a piece.
         """
-        pieces, device = a.shape[0], a.device
+        pieces = a.shape[0]
+        device = a.device
         scales, payload = _split_header(sketch, pieces)
         rotated = _rotate(a, seed)
         theirs = np.frombuffer(payload, "<i2").reshape(pieces, -1)

@@ -110,12 +110,14 @@ class DeltaQueue:
         unclipped_share = self._clip(exchange)
         exchange.trust = self._stats.trust.trust(exchange.partner)
         self.pending.append(exchange)
-        delta, step = exchange.delta, self._replica.status.step
+        delta = exchange.delta
+        step = self._replica.status.step
         assert exchange.protocol is not None
         work = exchange.protocol.partner_work
 
         def apply() -> None:
-            replica, began_s = self._replica, runtime.monotonic()
+            replica = self._replica
+            began_s = runtime.monotonic()
             # Final weights must not change. A delta that was computed before the state was replaced is dropped too,
             # because it refers to the old weights.
             if replica.status.is_final or replica.revision != exchange.revision:
@@ -159,7 +161,8 @@ class DeltaQueue:
 
     def _clip(self, exchange: Exchange) -> float:
         """Clip a delta, and return the mean factor by which the elements of its slices have been multiplied."""
-        delta, model_rms = exchange.delta, exchange.model_norm / math.sqrt(self._size)
+        delta = exchange.delta
+        model_rms = exchange.model_norm / math.sqrt(self._size)
         trust = self._stats.trust
         clippers = [self._clipper]
         own_clipper = self._fast_partners.find_clipper(exchange.partner, exchange.partner_weight)

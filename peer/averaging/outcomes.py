@@ -96,7 +96,8 @@ class ExchangeStats:
         self._refusals.clear()
         is_counted = exchange.divergence is not None and self.trust.is_trusted(exchange.partner)
         if is_counted and self.divergence.add(exchange.partner, exchange.divergence or 0.0, exchange.slices):
-            warning, divergence = self.divergence.warning, self.divergence.median or 0.0
+            warning = self.divergence.warning
+            divergence = self.divergence.median or 0.0
             detail = warning or f"the divergence between peers has decreased to {divergence:.0%}"
             self._log(Alarm("divergence", warning is not None, detail, divergence, ALARM_ON))
 

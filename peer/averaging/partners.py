@@ -194,7 +194,8 @@ class PartnerTable:
 
     def record_busy(self, peer_id: str, now_s: float, rest_s: float = 0.0) -> None:
         """Back off from a busy peer for 0.5 s or the requested time, without counting a failure."""
-        known, rest_s = self.backoff(peer_id), min(max(rest_s, BUSY_REST_S), LONGEST_REST_S)
+        known = self.backoff(peer_id)
+        rest_s = min(max(rest_s, BUSY_REST_S), LONGEST_REST_S)
         until_s = max(known.until_s, now_s + rest_s)
         self.touch(peer_id).backoff = Backoff(known.failures, until_s, offenses=known.offenses)
 
@@ -217,7 +218,8 @@ class PartnerTable:
         """
         self.record_failure(peer_id, now_s)
         known = self.backoff(peer_id)
-        offenses, until_s = known.offenses + 1, known.until_s
+        offenses = known.offenses + 1
+        until_s = known.until_s
         if offenses >= OFFENSES_UNTIL_BAN:
             ban_s = min(FIRST_BAN_S * 2.0 ** min(offenses - OFFENSES_UNTIL_BAN, 30), LONGEST_BAN_S)
             until_s = max(until_s, now_s + ban_s)

@@ -152,7 +152,8 @@ class Validator:
             Cancelled: If `cancelled` returns True.
             OutOfMemory: If there is too little memory. A warning is logged.
         """
-        began_s, dataset = self._now(), self.dataset
+        began_s = self._now()
+        dataset = self.dataset
         loss = self._mean_loss(self.eval_fn, {}, cancelled)
         self._ended_s = self._now()
         self._took_s = self._ended_s - began_s
@@ -242,7 +243,8 @@ class Validator:
         """Log a measurement and store it in the training state, unless it is advisory."""
         if not self.is_advisory:
             self.replica.record_validation(validation)
-        best, loss = self.monitor.add(validation, training_loss), validation.loss
+        best = self.monitor.add(validation, training_loss)
+        loss = validation.loss
         self._log(Evaluation(validation.round, self.epoch(), loss, best.loss, best.round, self._took_s))
         if self.is_advisory:
             return

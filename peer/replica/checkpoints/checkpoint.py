@@ -157,7 +157,8 @@ def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
             version of peerloom.
     """
     while paths := checkpoint_paths(home / "checkpoints"):
-        warnings, other_run = list[str](), None
+        warnings = list[str]()
+        other_run = None
         for path in sorted(paths, key=lambda path: is_copy(find_entry(path))):
             try:
                 if (owner := describe(path)["run_id"]) == run_id:

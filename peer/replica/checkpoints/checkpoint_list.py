@@ -167,7 +167,8 @@ def find_entry(path: Path) -> CheckpointEntry | None:
 
 
 def _describe_entry(path: Path) -> CheckpointEntry:
-    metadata, optimizer_bytes = describe(path), 0
+    metadata = describe(path)
+    optimizer_bytes = 0
     with suppress(DamagedCheckpoint, KeyError):  # the weights are usable without the optimizer file
         optimizer_bytes = verify(path / OPTIMIZER, metadata, checksum=False)
     return CheckpointEntry(
