@@ -113,13 +113,11 @@ class Admission:
         `refusal` is None if the present offer has been accepted, in which case its exchange must already be open.
         """
         if refusal is NO_BUDGET:
-            return min(
-                self._pacer.refill_s(self._is_early(partner, offer)) + self._wait_for_turn_s(offer), LONGEST_REST_S
-            )
+            return min(self._pacer.refill_s(self._is_early(partner, offer)) + self._turn_wait_s(offer), LONGEST_REST_S)
         is_exhausted = refusal is BUSY if refusal else self._pacer.is_in_debt or not self._exchanges.free_slices()
-        return min(self._wait_for_turn_s(offer), LONGEST_REST_S) if is_exhausted else 0.0
+        return min(self._turn_wait_s(offer), LONGEST_REST_S) if is_exhausted else 0.0
 
-    def _wait_for_turn_s(self, offer: Offer) -> float:
+    def _turn_wait_s(self, offer: Offer) -> float:
         """Return the time for which an initiator should wait if this peer has nothing to spare.
 
         Faster peers would otherwise keep sending offers, and leave this peer no bandwidth for the partners of its own
@@ -196,9 +194,7 @@ class AuxiliaryAdmission(Admission):
         exchanges = self._exchanges
         if partner in self._suspects:
             return SUSPECTED
-        if not (count := min(offer.max_slices, self._pacer.slices_to_accept(False))) or self._has_exceeded_share(
-            partner
-        ):
+        if not (count := min(offer.max_slices, self._pacer.slices_to_accept(False))) or self._is_greedy(partner):
             return NO_BUDGET
         if exchanges.is_busy or exchanges.jobs >= self._replica.max_jobs:
             return BUSY
@@ -239,7 +235,7 @@ class AuxiliaryAdmission(Admission):
             self._replica.follow_progress(report.round, report.is_done)
             self._replica.follow_momentum(report.lag_s)
 
-    def _has_exceeded_share(self, partner: str) -> bool:
+    def _is_greedy(self, partner: str) -> bool:
         """Return whether a partner has had far more than its share, which would give it too much influence."""
         table = self._stats.table
         if (now_s := runtime.monotonic()) >= self._period_end_s:
