@@ -157,7 +157,8 @@ def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
             version of peerloom.
     """
     while paths := checkpoint_paths(home / "checkpoints"):
-        warnings, other_run = list[str](), None
+        warnings = list[str]()
+        other_run = None
         for path in sorted(paths, key=lambda path: is_copy(find_entry(path))):
             try:
                 if (owner := describe(path)["run_id"]) == run_id:
@@ -396,7 +397,11 @@ def _write_files(folder: Path, contents: Contents, chunks: Iterator[Chunk]) -> N
 
 
 def _checked_chunks(contents: Contents, cancelled: Callable[[], bool]) -> Iterator[Chunk]:
-    """Yield the chunks, checking each of them as `State.is_finite` would, and the optimizer state like the weights."""
+    """Yield the chunks, and raise `NonFiniteState` at the first one that is invalid.
+
+    The weights, the anchor and the optimizer state must be finite. As in `State.is_finite`, buffers may contain
+    infinity, but not NaN.
+    """
     for name, values in contents.chunks:
         if cancelled():
             raise Cancelled

@@ -151,7 +151,10 @@ def save_number(path: Path) -> int:
 
 
 def is_copy(entry: CheckpointEntry | None) -> bool:
-    """Return whether a checkpoint has only weights, which were kept as the best or as replaced ones."""
+    """Return whether a checkpoint is a "best" or "replaced" copy of the weights, rather than a regular checkpoint.
+
+    As a sort key, this function puts the regular checkpoints first, which are preferred for resuming.
+    """
     return entry is not None and entry.kind != "regular"
 
 
@@ -164,7 +167,8 @@ def find_entry(path: Path) -> CheckpointEntry | None:
 
 
 def _describe_entry(path: Path) -> CheckpointEntry:
-    metadata, optimizer_bytes = describe(path), 0
+    metadata = describe(path)
+    optimizer_bytes = 0
     with suppress(DamagedCheckpoint, KeyError):  # the weights are usable without the optimizer file
         optimizer_bytes = verify(path / OPTIMIZER, metadata, checksum=False)
     return CheckpointEntry(
