@@ -6,7 +6,7 @@ An address includes the public key of the peer or node that it refers to. There 
   records omit the key.
 - A relayed address has the form "KEY@host:port/RELAY KEY". The peer is only reachable through the relay at host:port.
 - The address of a DHT node is a multiaddr such as /ip4/203.0.113.5/tcp/7700/p2p/12D3KooW…
-  (https://multiformats.io/multiaddr). It is another notation of the peer address, which links and options use.
+  (https://multiformats.io/multiaddr). It means the same as a peer address, and is used in join links and options.
 """
 
 from __future__ import annotations
@@ -230,7 +230,11 @@ def is_routable(host: str) -> bool:
 
 
 def may_point_to(source: str, host: str) -> bool:
-    """Return whether a node at the host `source` may send this peer to `host`, which must not be more private."""
+    """Return whether this peer may dial `host` if it has learned that address from a node at the host `source`.
+
+    `host` must not be more private than `source`. Otherwise, a remote node could make this peer connect to services on
+    its own machine or local network.
+    """
     if is_own_machine(source):
         return True
     return not is_own_machine(host) and (is_routable(host) or not is_routable(source))

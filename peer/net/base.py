@@ -40,9 +40,11 @@ The timeout is long enough for a saturated uplink, where the first packets may b
 """
 
 ROUTE_S = 45.0
-"""Timeout for connecting to a peer behind NAT, which takes a turn in a queue, three handshakes and a hole punch.
+"""Timeout for connecting to a peer behind NAT, in seconds.
 
-The relay reports within `DIAL_S` if that peer is gone, so only a peer that is online can take this long.
+It is much longer than `DIAL_S`, because the attempt may wait behind other invitations, and then needs three handshakes
+and hole punching. If the peer has left, the relay reports that within `DIAL_S`, so only a peer that is online can make
+the caller wait this long.
 """
 
 
@@ -66,7 +68,7 @@ class BootstrapFailure:
 
     Attributes:
         address: The configured multiaddr, which ends with the expected key.
-        obstacle: What has ended the last attempt to connect.
+        obstacle: The reason why the last attempt to connect failed.
     """
 
     address: str
@@ -95,7 +97,8 @@ class StaleLink:
 
     Attributes:
         detail: A description of the problem and its remedy.
-        concerns_members: Whether anyone but the organizer needs to know. A node that is merely off harms no member.
+        concerns_members: Whether all members are warned, rather than only the organizer. This is False if the node
+            seems to be switched off while this peer is still connected to others, because training then continues.
     """
 
     detail: str
@@ -110,7 +113,7 @@ def describe_isolation(network: Network) -> str:
 
 
 def describe_overload(network: Network) -> str:
-    """Return which relays hold peers back and what their operator can do, or an empty string if none does."""
+    """Return a message about overloaded relays and what their operator can do, or an empty string if there are none."""
     problems = []
     for relay in network.overloaded_relays:
         limit = relay.claims.up_bits_per_s
@@ -223,7 +226,8 @@ class Stream(Protocol):
     """A bidirectional, ordered stream of messages between two peers.
 
     `send` and `receive` raise `Unreachable` when the other side disconnects or does not respond within the timeout.
-    Time spent waiting for this peer's own rate limits or for a frame's turn does not count towards the timeout.
+    Time spent waiting for this peer's own rate limits, or until a frame is scheduled to leave, does not count towards
+    the timeout.
     """
 
     @property
@@ -309,7 +313,8 @@ class Network(Protocol):
     async def ping_public_node(self) -> bool:
         """Return whether a bootstrap node or an auxiliary peer answers. This takes at most a few seconds.
 
-        A peer that has neither is the node through which the others join, and only has to be online.
+        If a peer has neither, it is itself the node through which the others join. In that case, this method returns
+        whether its machine is connected to a network.
         """
 
     def set_paused(self, is_paused: bool) -> None:

@@ -50,7 +50,10 @@ class ClientOptions(Endpoint):
 
     @property
     def may_register(self) -> bool:
-        """Whether the client stands in for a stopped peer. A running peer with its identity would be displaced."""
+        """Whether the client registers with relays, which it does only if it takes the place of a stopped peer.
+
+        A relay keeps one registration per peer id, so the client would displace a running peer with the same identity.
+        """
         return self.ports_of is not None
 
 
@@ -93,5 +96,9 @@ async def connect(options: ClientOptions) -> AsyncIterator[Network]:
 
 
 async def refuse_stream(stream: Stream) -> None:
-    """Refuse a request. If the stream were only closed, that would confirm the caller's amendment."""
+    """Refuse a request explicitly.
+
+    Closing the stream is not enough, because a peer that has sent an `AmendmentRequest` takes a stream that ends
+    without an answer to mean that both sides have the same amendment.
+    """
     await refuse(stream, Refusal("run", "this node takes part in no run; try another peer"))

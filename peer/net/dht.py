@@ -274,11 +274,13 @@ class Dht:
         self.is_server = is_server
         self._is_member = is_member
         self._archive = RecordArchive(self._is_retained)
+        # The contents of `ARCHIVE_FILE`, which is rewritten only if the archive differs from them.
         self._saved: list[bytes] = []
         self._archive_due_s: dict[str, float] = {}  # by run id
         self._home = home
         self._configured = [parse_multiaddr(text) for text in bootstraps]
         self._auxiliaries: Sequence[Multiaddr] = ()
+        # The keys of former auxiliary peers, which are no longer used as bootstrap nodes.
         self._dismissed: set[str] = set()
         self._transport = transport
         self._own_key = format_key(transport.public_key)
@@ -338,7 +340,10 @@ class Dht:
 
     @property
     def _bootstraps(self) -> list[Multiaddr]:
-        """The nodes of the join link and then the auxiliary peers. A dismissed one is used only for lack of others."""
+        """The nodes of the join link, followed by the auxiliary peers.
+
+        Former auxiliary peers are left out, unless no other node remains.
+        """
         others = [each for each in dict.fromkeys([*self._configured, *self._auxiliaries]) if each.key != self._own_key]
         return [each for each in others if each.key not in self._dismissed] or others
 
@@ -390,7 +395,9 @@ class Dht:
         """Return a run's valid records, as described in `Network.members`. A lookup that times out finds nothing."""
         read_keys = functools.partial(self._read, run_id)
         found = await look_up(read_keys, self._sizes[run_id], self._random, self.now, everyone, including)
-        # These nodes may be in another partition, or have private addresses, which a public node does not pass on.
+        # Remember some of the DHT nodes that the records name, so that `_watch` can contact them. Lookups alone would
+        # not find a node in another partition, nor one with a private address, because such an address is ignored if it
+        # comes from a public node.
         nodes = [record.node for record in found if record.is_dialed and record.node]
         nodes = self._random.sample(nodes, min(MAX_KNOWN // 4, len(nodes)))
         self._record_nodes = list(dict.fromkeys([*nodes, *self._record_nodes]))[: MAX_KNOWN // 2]
@@ -404,6 +411,7 @@ class Dht:
         if self._node is None:
             return []
         names, now_s = [f"{run_id}/{key}" for key in keys], self.now()
+        # Unless the read is thorough, it stops at the first replica that has a record with half of its lifetime left.
         found = await self._node.get(names, READ_TIMEOUT_S, math.inf if thorough else now_s + LIFE_S / 2)
         opened = [map(verified_record, entries.values()) for entries in found.values()]
         return [[record for record in records if record and record.expires_s > now_s] for records in opened]
@@ -455,7 +463,9 @@ class Dht:
         while True:
             for _ in range(math.ceil(pause_s / self._retry_s)):
                 await asyncio.sleep(self._retry_s)
-                if self.is_isolated:  # If there is a single server, one late answer is enough for that.
+                # An isolated node retries without backing off. If the swarm has a single DHT server, one late answer is
+                # enough to remove that server from the routing table, and thus to isolate this node.
+                if self.is_isolated:
                     break
             await self._join(node, self._bootstraps)
             # Contact known nodes that are not connected, in order to recover from network partitions.
@@ -537,6 +547,7 @@ class Dht:
             self._check_clock(self._node)
 
     def _check_clock(self, node: HivemindNode) -> None:
+        """Clear the stored values if the DHT's time has jumped backward since the last call."""
         if self.now() < self._checked_s - 2 * TOLERANCE_S:
             node.clear_storage()
         self._checked_s = self.now()

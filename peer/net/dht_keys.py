@@ -37,9 +37,10 @@ A change in the swarm's size is detected after about 1 / `CORRECTION` reads.
 """
 
 MIN_WITNESSES = 4
-"""Number of records below which the published estimates cannot raise the size above the number of records found.
+"""Number of records below which the published estimates are not trusted to raise the estimated size.
 
-The keys of a large swarm are never this empty, and a single peer could control the median of so few estimates.
+If a read finds fewer records, the size is at most what their number suggests. The keys of a large swarm are never this
+empty, and a single peer could control the median of so few estimates.
 """
 
 MAX_PER_KEY = 4 * RECORDS_PER_KEY
@@ -66,7 +67,11 @@ def key_of(peer_id: str, swarm_size: float) -> int:
 
 
 def key_distance(peer_id: str, center: int) -> int:
-    """Return a peer's distance from a random 32-bit number. The nearest peers share a few keys."""
+    """Return a distance between a peer and a random 32-bit number, for drawing a sample that is cheap to look up.
+
+    The distance is the XOR with the hash of the peer id, with its bits reversed. The lowest bits of the hash select the
+    DHT key, so the peers nearest to `center` have their records under only a few keys.
+    """
     return int(f"{_hash(peer_id) ^ center:032b}"[::-1], 2)
 
 
@@ -78,7 +83,8 @@ class SwarmSize:
     """Estimates the number of live peers, including this peer, and selects the DHT keys to read.
 
     Attributes:
-        is_member: Function that returns whether a record counts. Anyone can store records under a run's keys.
+        is_member: Function that returns whether a record belongs to a member of the run. Other records are not counted,
+            because anyone can store records under a run's keys.
     """
 
     def __init__(self) -> None:
@@ -108,6 +114,7 @@ class SwarmSize:
         others, keys = median(estimates), number_of_keys(self.size)
         max_keys = 2 * number_of_keys(others)
         found = sum(max(keys, min(number_of_keys(size), max_keys)) for size in estimates) / keys_read
+        # If every record stands for exactly one peer, all keys have been read, and the count replaces the estimate.
         weight = 1.0 if found == len(estimates) else CORRECTION
         max_size = len(estimates) * keys / keys_read if len(estimates) < MIN_WITNESSES else math.inf
         self.size = max(1.0, min(others + weight * (found - others), max_size))

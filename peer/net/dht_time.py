@@ -43,6 +43,7 @@ class DhtClock:
     def now(self) -> float:
         """Return the DHT's current time as a Unix timestamp."""
         wall_s = self._wall()
+        # The boot time that the system clock implies changes only if that clock is set. The offset is then outdated.
         was_set = abs(wall_s - self._uptime() - self._boot_s) > TOLERANCE_S
         return wall_s if was_set else wall_s + self._offset_s
 

@@ -1,7 +1,8 @@
 """Carries the calls of the DHT over gRPC, on the same port and with the same TLS as everything else.
 
-hivemind names nodes only by their keys. Each request therefore has the addresses of its sender, and each response has
-those of the nodes that it names. What a third node says about an address never replaces what its owner has said.
+hivemind identifies nodes only by their keys, so this module keeps track of their addresses. Each request carries the
+addresses of its sender, and each response carries those of the nodes that it mentions. Addresses that were heard from a
+third node are stored separately, so that they cannot displace those that a node has given for itself.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ DSCP = 18
 """The traffic class of requests (AF21, RFC 4594), which lets a router send these short messages ahead of bulk data."""
 
 CALL_TIMEOUT_S = 10.0
-"""Time without an answer after which a connection is given up. Callers wait less long, but a handshake is expensive."""
+"""Time without an answer after which a connection is closed, in seconds.
+
+Callers usually stop waiting earlier. The connection is kept for longer, because a new handshake is expensive.
+"""
 
 MAX_CONNECTIONS = 64
 MAX_NODES = 4096
@@ -49,7 +53,9 @@ Answer = Callable[[str, bytes, bytes], Awaitable[tuple[bytes, Iterable[bytes]]]]
 @dataclass
 class _OpenConnection:
     connection: Connection
-    answered_s: float  # A monotonic clock would omit a system sleep.
+    # Unix time of the last answer. A monotonic clock stops during a suspend, after which a dead connection would still
+    # look recent.
+    answered_s: float
 
 
 class DhtTransport:
@@ -72,6 +78,8 @@ class DhtTransport:
         self.list_own_addresses: Callable[[], Sequence[str]] = tuple
         self.transferred_bytes = 0
         self._handshake = partial(client.connect, dscp=DSCP)
+        # The addresses of each node, from the most to the least reliable: the one at which this node has last reached
+        # it, those that it has claimed for itself, and those that were heard from other sources.
         self._reached = LRUCache[bytes, list[str]](MAX_NODES)
         self._claimed = LRUCache[bytes, list[str]](MAX_NODES)
         self._heard = LRUCache[bytes, list[str]](MAX_NODES)
@@ -188,7 +196,8 @@ class DhtTransport:
         task = asyncio.ensure_future(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # Its caller may have stopped waiting.
+        # Retrieve the exception, so that asyncio does not log it if the caller has stopped waiting.
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())
         return task
 
 

@@ -32,15 +32,25 @@ from peer.net.pipes import LoopbackPorts, Pipe, TcpPipe, open_socket, open_strea
 from peer.net.relay import TICKET_KEY, RelayConnection
 
 HEAD_START_S = 1.0
-"""Time after which detours are tried. They take more round trips, so a direct attempt that is just slow wins."""
+"""Time for which only the direct route is tried, in seconds.
+
+Detours need more round trips, so a direct attempt that is merely slow usually still finishes first.
+"""
 
 BLOCKED_S = 600.0
-"""Time for which an address that has needed a detour gets no head start, and for which that detour is reused."""
+"""Time for which an address counts as blocked after it was reached only over a detour, in seconds.
+
+During this time, detours are tried without delay, and connections through a gateway are reused.
+"""
 
 FORWARD_TIMEOUT_S = 5.0
 MAX_GATEWAYS = 2
 MAX_PENDING_FORWARDS = 8
-"""Limit on the unanswered requests to gateways. After many peers have vanished, each attempt to dial one causes one."""
+"""Maximum number of unanswered requests to gateways.
+
+Every attempt to dial a peer that has vanished ends in such a request, so gateways would otherwise be flooded after many
+peers have left at once.
+"""
 
 
 @dataclass(frozen=True)
@@ -73,7 +83,8 @@ class Dialer:
     Attributes:
         list_bootstraps: Returns the "KEY@host:port" addresses of the bootstrap nodes.
         list_gateways: Returns those of them to which this peer is connected without a gateway.
-        obstacles: For each address, the last known reason why it cannot be dialed. Silence is no such reason.
+        obstacles: For each address, the last known reason why it cannot be dialed. A timeout is not recorded, so that
+            it does not overwrite a more specific reason.
         metadata: The gRPC metadata of a call to a relay.
         ports: Lets gRPC connect through pipes.
     """
@@ -188,6 +199,8 @@ class Dialer:
         return found
 
     async def _connect_by_proxy(self, address: str, secure: Handshake) -> Connection:
+        # This obstacle is recorded in advance, because the attempt is cancelled if it takes too long. It is reported
+        # only while the node is not connected. A wrong key is more informative, so it is not overwritten.
         if self.obstacles.get(address) is not Obstacle.OTHER_KEY:
             self.obstacles[address] = Obstacle.PROXY
         return Connection(await secure(address, proxy=_find_proxy(address)), address)

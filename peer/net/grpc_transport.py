@@ -66,7 +66,8 @@ MAX_INCOMING_MESSAGE_BYTES = MAX_FRAME_BYTES + 4096
 HANDSHAKE_TIMEOUT_S, IDLE_S = 10, 240
 """Timeouts in seconds: `HANDSHAKE_TIMEOUT_S` for the handshake, and `IDLE_S` for idle connections.
 
-On a thin uplink, minutes pass between two offers to the same neighbor. Some routers forget a connection after five.
+Idle connections are kept for minutes, because that much time can pass between two offers to the same neighbor on a slow
+uplink. They are closed before five minutes have passed, after which some routers drop them silently.
 """
 
 REUSE_S = 0.75 * IDLE_S
@@ -79,7 +80,10 @@ LINGER_S = 2.0
 """Time, in seconds, to wait for sent messages to be delivered when a stream is closed."""
 
 FINISH_S = 10.0
-"""Time for which a closed stream may still end cleanly. Giving its connection up would add load to a slow partner."""
+"""Time for which a closed stream may keep finishing in the background, so that its connection can be reused.
+
+Dropping the connection earlier would force a partner that is already slow to perform another handshake.
+"""
 
 DRAIN_TIMEOUT_S = 0.25
 STOP_S = 1.0
@@ -95,7 +99,9 @@ _OPTIONS = [
 _SERVER_OPTIONS = [
     *_OPTIONS,
     ("grpc.max_receive_message_length", MAX_INCOMING_MESSAGE_BYTES),
-    ("grpc.max_concurrent_streams", MAX_STREAMS // 16),  # A call without a request never reaches a handler's limits.
+    # Limit the calls per connection. A call that never sends its request does not reach the limits in the handlers, so
+    # a single connection could otherwise occupy all of `MAX_STREAMS`.
+    ("grpc.max_concurrent_streams", MAX_STREAMS // 16),
     ("grpc.so_reuseport", 0),
     ("grpc.server_handshake_timeout_ms", 1000 * HANDSHAKE_TIMEOUT_S),
     ("grpc.max_connection_idle_ms", 1000 * IDLE_S),
@@ -339,7 +345,8 @@ class _ConnectionPool:
         self._capacity = MAX_IDLE_CONNECTIONS
 
     async def put(self, name: str, channel: Any) -> None:
-        self._idle.append(_IdleConnection(name, channel, time.time()))  # A monotonic clock omits a system sleep.
+        # Use the system clock, because a monotonic clock stops during a suspend, which a connection may not survive.
+        self._idle.append(_IdleConnection(name, channel, time.time()))
         await self._trim()
 
     async def take(self, name: str) -> Any | None:
@@ -506,14 +513,19 @@ class GrpcTransport:
             await stream.cancel_pending()
 
     def _is_local(self, name: str) -> bool:
-        """Return whether a connection stays on the local network. Only a direct one is named by its address."""
+        """Return whether the connection that is pooled under `name` stays on the local network.
+
+        Only direct connections have their address as their name, so all others count as remote.
+        """
         found = re.fullmatch(r"\w+@([\d.]+):\d+", name)
         return found is not None and self.is_on_lan(found[1])
 
     def _is_from_lan(self, context: Any) -> bool:
         """Return whether a call comes from the local network, according to both the caller and its address.
 
-        The address alone may be that of a proxy. Connections that this peer forwards to itself come from `host`.
+        The address alone is not enough, because it may be that of a proxy on the local network. Connections from this
+        server's own `host` are excluded, because they are those that this peer forwards to itself from a relay or after
+        hole punching.
         """
         found = re.fullmatch(r"ipv4:([\d.]+):\d+", context.peer())
         is_claimed = LOCAL_CALL in context.invocation_metadata()

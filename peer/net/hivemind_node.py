@@ -199,7 +199,9 @@ class HivemindNode:
         protocol.client_mode = not is_server
         protocol.node_info = type(protocol.node_info)(node_id=self._dht.node_id.to_bytes() if is_server else b"")
         if not is_server:
-            protocol.storage.clear()  # Nobody renews these values, and they would end lookups early.
+            # Other nodes will no longer renew the values stored here. Lookups check the local storage first, so they
+            # would stop at these outdated values.
+            protocol.storage.clear()
 
     async def find_neighbors(self, timeout_s: float, public_key: bytes | None = None) -> None:
         """Look up the nodes closest to a node. This method never raises.
@@ -330,7 +332,8 @@ def _limited_protocol(base: Any) -> Any:
     async def rpc_find(self: Any, request: Any, context: Any) -> Any:
         if len(request.keys) > MAX_REQUESTED_KEYS:
             raise ValueError(f"{len(request.keys)} keys were requested; the limit is {MAX_REQUESTED_KEYS}")
-        if not request.peer.node_id:  # The caller may have been a server until now.
+        # A caller without a node id is a client. Remove it from the routing table, in case it used to be a server.
+        if not request.peer.node_id:
             await self.update_routing_table(None, context.remote_id, responded=False)
         return await base.rpc_find(self, request, context)
 
@@ -339,7 +342,9 @@ def _limited_protocol(base: Any) -> Any:
         return found and {key: (_checked_expiry(entry), nearest) for key, (entry, nearest) in found.items()}
 
     async def update_routing_table(self: Any, node_id: Any, peer: Any, responded: bool = True) -> None:
-        # For every new node, hivemind scans all stored values to find those that the node should replicate.
+        # For every new node, hivemind scans all stored values to find those that the node should replicate. `handover`
+        # is a token bucket for the time that these scans take. Once it is empty, the scan is skipped by hiding the
+        # storage.
         storage = self.storage
         began_s = time.monotonic()
         is_new = responded and node_id not in self.routing_table
@@ -413,7 +418,7 @@ class _Validator:
     def validate(self, record: Any) -> bool:
         """Return whether a msgpack-encoded hivemind record is valid and is stored under the correct key and sub-key."""
         # The value is unpacked manually, because hivemind's deserializer would instantiate objects chosen by the
-        # sender.
+        # sender. In msgpack, bytes have a header of two bytes (type 0xc4) or of three bytes (type 0xc5).
         value = record.value[2:] if record.value[:1] == b"\xc4" else record.value[3:]
         if self._pack(value) != record.value:
             return False

@@ -45,7 +45,8 @@ class JoinLink:
         run_id: The run id, as a string of 32 hexadecimal digits.
         organizer: The organizer's public key in hexadecimal, or an empty string if the run has no organizer.
         bootstraps: Multiaddrs of DHT nodes.
-        secret: The run's secret in hexadecimal (see `peer.run.access`). Without it, the link only names the run.
+        secret: The run's secret in hexadecimal (see `peer.run.access`). A link that has an organizer but no secret
+            identifies the run without admitting anyone.
         invitation: The seed of an invited member's identity in hexadecimal, or an empty string for a shared link.
     """
 
@@ -66,7 +67,10 @@ class JoinLink:
 
     @property
     def appointment(self) -> Multiaddr | None:
-        """The address of the link's own identity, which only a link from `peer run appoint` contains."""
+        """The address at which the holder of this link is to serve as an auxiliary peer, or None for other links.
+
+        `peer run appoint` creates such a link by listing the invited identity among the bootstrap addresses.
+        """
         own = self.identity
         return next((each for each in map(parse_multiaddr, self.bootstraps) if own and each.key == own.dht_id), None)
 

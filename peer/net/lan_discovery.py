@@ -1,7 +1,8 @@
 """Peer discovery on the local network with mDNS (RFC 6762) and DNS-SD (RFC 6763).
 
-Each peer announces two addresses: its own and that of its DHT node. Announcements are not authenticated, so they are
-treated only as hints. Peers still authenticate on every connection, and records in the DHT are signed.
+Each peer announces its address in two notations: as a peer address, and as the multiaddr of its DHT node. Announcements
+are not authenticated, so they are treated only as hints. Peers still authenticate on every connection, and records in
+the DHT are signed.
 """
 
 from __future__ import annotations

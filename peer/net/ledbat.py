@@ -33,7 +33,10 @@ MIN_BITS_PER_S = 32e3
 """The rate that each stream gets however long the queue is, so that no transfer times out."""
 
 FLOOR = 0.1
-"""Fraction of its capacity that a peer keeps if the household uploads all day, so that it remains part of the swarm."""
+"""The *floor* of the rate, as a fraction of the capacity.
+
+A peer keeps this much even if the household uploads all day, so that it remains part of the swarm.
+"""
 
 SLOWDOWN_AFTER_S, SLOWDOWN_S = 30.0, 8.0
 """After the first time at the floor, a peer ignores it for the second time, like the slowdown of LEDBAT++.
@@ -42,17 +45,19 @@ If the queue then empties, it was the peer's own, and the connection has become 
 """
 
 TARGET_S = 0.01
-"""The queueing delay at which the rate stays the same. On a slow connection, it is at least one smallest frame.
+"""The queueing delay at which the rate stays the same.
 
-It rises with the square root of how far the rate is below the capacity, as in Swift (Kumar et al., SIGCOMM 2020), so
-that jitter cannot keep a peer at the floor.
+The effective target is at least the time needed to send the smallest frame, which matters on a slow connection. It also
+rises with the square root of how far the rate is below the capacity, as in Swift (Kumar et al., SIGCOMM 2020), so that
+jitter cannot keep a peer at the floor.
 """
 
 SHORT_FRAME_S, LONG_FRAME_S, LONG_FRAME_BITS_PER_S = 0.012, 0.03, 16e6
-"""The duration of a frame grows in proportion to the rate between these two, and is long from the given rate on.
+"""Bounds on the time that it takes to send one frame, and the rate at which the upper bound is reached.
 
-A message costs about the same CPU time whatever its size. But its packets leave in one burst, which adds to the queue,
-and the queue of a thin uplink is the hardest to keep short.
+Between the bounds, the duration is proportional to the rate. Long frames save CPU time, because a message costs about
+the same whatever its size. However, the packets of a frame leave in one burst, which adds to the queue. Frames are
+therefore short on slow uplinks, whose queues are the hardest to keep short.
 """
 
 MIN_FRAME_BYTES, MAX_FRAME_BYTES = 2048, 1 << 20
@@ -65,7 +70,10 @@ REPORT_FRAMES = 4
 """A sender asks for a report after the duration of this many frames, or earlier if its window needs one."""
 
 REPORT_SHARE = 1 / 8
-"""A sender also asks once this share of its stream is unreported, because a new window grows only with reports."""
+"""A sender also asks for a report once this fraction of what it has sent on a stream is unreported.
+
+This makes reports frequent at the start of a stream, whose window grows only when reports arrive.
+"""
 
 MIN_REPORT_BYTES = 4000
 """Minimum payload between two reports, which is half of the smallest window."""
@@ -73,45 +81,69 @@ MIN_REPORT_BYTES = 4000
 START_WINDOW_BYTES, MIN_WINDOW_BYTES = 16 * 1024, 8 * 1024
 
 WINDOW_HALF_LIFE_S = 0.25
-"""A stream takes over its connection's last window, which halves after each such idle time, like TCP's (RFC 2861)."""
+"""Idle time after which the window of a connection has halved, as in TCP (RFC 2861).
+
+A new stream starts with what remains of the window of the previous stream on its connection.
+"""
 
 WINDOW_TARGETS = 3.0
-"""Multiple of the target at which the window of a stream stays the same. The rate reacts to a shared queue first."""
+"""The queueing delay above which the window of a stream shrinks, as a multiple of the target.
+
+It is greater than 1, so that a queue that all streams share lowers the common rate before it shrinks any window.
+"""
 
 RESPONSE_S, RESPONSE_ROUND_TRIPS, RESPONSE_FRAMES = 0.5, 3, 16
-"""The *response time* is the longest of these. It has to be several times the age of a report."""
+"""The *response time* of the controller is at least this many seconds, round trips and smallest frames.
+
+It has to be several times as long as a report takes to arrive, because the controller would otherwise oscillate.
+"""
 
 GROWTH, MAX_GROWTH, MAX_DECLINE = 0.04, math.log(2), 2.0
-"""Changes of the logarithm of the estimate in two response times: at first if the queue is empty, and at most."""
+"""Bounds on how much the logarithm of the estimated rate changes within two response times.
+
+While the queue is empty, the growth starts at `GROWTH` (about 4%) and accelerates up to `MAX_GROWTH` (a doubling).
+`MAX_DECLINE` limits the decrease while the queue is above the target.
+"""
 
 CALM_REPORTS = 3
-"""Number of consecutive reports of a queue after which the growth starts slowly again. TCP's own start causes fewer."""
+"""Number of consecutive reports of a queue after which the growth falls back to its slow initial rate.
+
+Requiring several reports ignores the brief delays that TCP's slow start causes.
+"""
 
 NEAR_CAPACITY = 0.9
-"""At this fraction of the known capacity, the growth starts slowly again, as in CUBIC (RFC 9438)."""
+"""Fraction of the known capacity at which the growth of the estimate slows down again, as in CUBIC (RFC 9438)."""
 
 DELIVERY_SAMPLES = 6
 """Number of response times over which the highest rate of delivery is kept, as in BBR."""
 
 MAX_LATE_SHARE, LATE_REPORTS = 0.2, 100
-"""The router's queue *overflows* if this share of most partners' last reports is a round trip later than the rest.
+"""The fraction of late reports that indicates an overflow, and the number of reports over which it is averaged.
 
-TCP needs that long to repair a loss. A busy CPU delays far fewer messages by as much.
+A router with a very short queue *overflows*, that is, it drops packets before any delay builds up. TCP needs a round
+trip to repair each loss, so a report counts as late if its last message took a round trip longer than usual. An
+overflow is assumed if most voters exceed this fraction. A busy CPU delays far fewer messages by as much.
 """
 
 OVERFLOW_LEAD = 1.05
-"""Factor by which the estimate may then exceed the rate of delivery. It can still grow if the cause is heavy jitter."""
+"""Factor by which the estimate may exceed the rate of delivery during an overflow.
+
+It is greater than 1, so that the rate can still grow if heavy jitter has been mistaken for an overflow.
+"""
 
 MIN_OVERFLOW_S, MAX_OVERFLOW_S, OVERFLOW_DECAY = 3.0, 18.0, 0.05
-"""The time spent in overflows at which the queue counts as short, its cap, and its decrease per second without one.
+"""Parameters of the timer that decides whether the router has a short queue.
 
-A single overflow proves nothing, because a machine that stalls for half a second delays as many reports.
+The timer runs during overflows, up to `MAX_OVERFLOW_S`, and otherwise loses `OVERFLOW_DECAY` seconds per second. The
+queue counts as short while the timer is above `MIN_OVERFLOW_S`. A single overflow is not enough, because a machine that
+stalls for half a second also produces many late reports.
 """
 
 OVERFLOW_SHARE = 0.6
-"""Fraction of the rate that counts as available behind a short queue, which makes the allowance half.
+"""Fraction of the rate that is reported as available if the router has a short queue.
 
-A queue that overflows without delay gives no warning of other traffic, so the peer leaves a fixed share for it.
+Such a queue shows no delay when other traffic appears, so the peer cannot make way and leaves a fixed share instead.
+Exchanges use 80% of the available bandwidth, which then amounts to about half of the connection.
 """
 
 FILTER_S = 0.15
@@ -121,10 +153,13 @@ VOTERS = 3
 """Number of partners that vote. They are those that have reported last, within a response time."""
 
 MIN_LONE_SHARE = 0.7
-"""The vote of a single partner does not lower the estimate below this fraction of the capacity."""
+"""Fraction of the capacity below which a single voter cannot lower the estimate, if other partners are known.
+
+The delay that one partner reports may come from its own downlink rather than from this peer's uplink.
+"""
 
 PARTNERS, KNOWN_S = 8, 300.0
-"""Number of recent partners whose confirmed rates count, and the time for which they do."""
+"""Number of partners whose last reports are remembered, and the time for which these reports count."""
 
 MAX_LEAD = 1.5
 """Factor by which the rate may exceed the highest one that two partners confirm."""
@@ -154,9 +189,10 @@ class Bandwidth(NamedTuple):
 class Route:
     """The base delay of one route to a partner.
 
-    A one-way delay includes the offset between two clocks, which drifts, and jumps when a machine restarts or wakes up.
-    But a queue in one direction cannot be longer than the rise of the round-trip time, which needs only one clock. Any
-    excess is therefore added to the base delay.
+    The *base delay* is the one-way delay with empty queues. It includes the offset between the two machines' clocks,
+    which drifts, and which jumps when a machine restarts or wakes up. To keep such a change from being mistaken for a
+    queue, the queueing delay is capped at the rise of the round-trip time, which is measured with a single clock. Any
+    excess is attributed to the clocks and added to the base delay.
     """
 
     def __init__(self) -> None:
@@ -209,7 +245,10 @@ class Window:
         return int(self.size_bytes / 2)
 
     def resume(self, now_s: float) -> Window:
-        """Return the window for the next stream on the same connection. Starting small would take many messages."""
+        """Return the window for the next stream on the same connection.
+
+        It continues from this window's size, because growing from the initial size would take many small messages.
+        """
         return Window(max(START_WINDOW_BYTES, self.size_bytes * 0.5 ** ((now_s - self._sent_s) / WINDOW_HALF_LIFE_S)))
 
     def record_frame(self, size_bytes: int, now_s: float, report_s: float) -> bool:
@@ -231,6 +270,7 @@ class Window:
         """Record how much the partner has received, and with which delay. Return the newly acknowledged bytes."""
         new_bytes = max(0, min(total_bytes, self._sent_bytes) - self._acked_bytes)
         off_target = max(-0.5, 1 - queue_s / (WINDOW_TARGETS * target_s))
+        # The window grows only while at least half of it is in use, since nothing else shows that it is too small.
         if off_target < 0 or 2 * (self._sent_bytes - self._acked_bytes) >= self.size_bytes:
             self.size_bytes = max(MIN_WINDOW_BYTES, self.size_bytes + off_target * new_bytes)
         self._acked_bytes += new_bytes
@@ -243,8 +283,9 @@ class _Voter:
 
     Attributes:
         reports: The times and queueing delays of its recent reports.
-        queue_s: Its vote.
-        confirmed: The rate that its last report has supported.
+        queue_s: The queueing delay for which it votes, which is the lowest one in its latest reports.
+        confirmed: The rate that its last report supports. This is the estimate at that time, reduced in proportion if
+            its vote was above the target.
         late_share: The share of its recent reports that were a round trip later than its vote.
     """
 
@@ -258,7 +299,10 @@ class _Voter:
         return self.reports[-1][0]
 
     def add(self, queue_s: float, now_s: float, report_s: float) -> None:
-        """Update the vote with a report, which already is the lowest delay in about `report_s` of traffic."""
+        """Add a report, and set the vote to the lowest delay in the reports that cover the last `FILTER_S` of traffic.
+
+        Each report already holds the lowest delay in about `report_s` seconds of traffic.
+        """
         self.reports.append((now_s, queue_s))
         first_s, _ = self.reports[-min(len(self.reports), max(1, round(FILTER_S / report_s)))]
         since_s = max(now_s - RESPONSE_S, min(now_s + report_s - FILTER_S, first_s))
@@ -299,10 +343,15 @@ class RateController:
 
         e = (target − delay) / T        rate = estimate · exp(e)        d ln(estimate) / dt = e / 2T
 
-    Pauses between transfers hide an estimate that is too high, so a queue also pulls it toward what has recently been
-    delivered. It does so only while frames wait for their turn, because a peer with little to send delivers little on
-    any connection. An overflow cuts it at once, since a short queue never reaches the target.
-    Below the target, the estimate grows while frames wait for their turn, and ever faster while the queue stays empty.
+    The *estimate* is the integral term, that is, the rate that the connection is believed to sustain.
+
+    If it is too high, the queue can still drain in the pauses between transfers, so the formula alone would correct it
+    too slowly. A queue therefore also pulls the estimate toward the rate that partners have recently received. This
+    happens only while the rate holds frames back, because a peer with little to send delivers little on any connection.
+    An overflow (see `MAX_LATE_SHARE`) lowers the estimate at once, because a short queue never reaches the target.
+
+    Below the target, the estimate grows while the rate holds frames back. The growth accelerates for as long as the
+    queue stays empty.
 
     Args:
         max_bits_per_s: The user's upload limit.
@@ -340,7 +389,7 @@ class RateController:
 
     @property
     def frame_s(self) -> float:
-        """The duration of a frame. A queue that overflows has no room for a long one."""
+        """The time that it takes to send a frame. It is minimal if the router's queue is too short for long bursts."""
         share = 0.0 if self._overflow_s > MIN_OVERFLOW_S else min(1.0, self.rate / LONG_FRAME_BITS_PER_S)
         return max(SHORT_FRAME_S, share * LONG_FRAME_S)
 
@@ -360,7 +409,11 @@ class RateController:
     # ------------------------------------------------------------------ sending
 
     def schedule(self, size_bytes: int, now_s: float, deadline_s: float = math.inf, lag_s: float = 0.0) -> float:
-        """Give a frame the next turn, and return how long it has to wait. A delay of up to `lag_s` is made up for."""
+        """Reserve the next time slot for a frame, and return how long the frame has to wait for it.
+
+        The slot begins no later than `deadline_s`. It may begin up to `lag_s` in the past, so that a sender that wakes
+        up late does not lose bandwidth.
+        """
         start_s = max(now_s - lag_s, min(self._next_s, deadline_s))
         self._next_s = start_s + 8 * size_bytes / self.rate
         if start_s > now_s:
@@ -368,7 +421,10 @@ class RateController:
         return max(0.0, start_s - now_s)
 
     def max_window_wait_s(self, size_bytes: int, streams: int) -> float:
-        """Return how long a frame waits for a full window, so that `streams` such streams together keep the floor."""
+        """Return how long a frame waits for a full window before it is sent anyway.
+
+        The limit is chosen so that `streams` streams that all wait this long together still send at the floor.
+        """
         return min(max_wait_s(size_bytes), 8 * size_bytes * streams / self._floor)
 
     # ------------------------------------------------------------------ reports
@@ -405,6 +461,7 @@ class RateController:
         votes = [each.queue_s for each in known[:VOTERS] if now_s - each.heard_s < response_s]
         queue_s = median_low(votes)
         is_clear = queue_s < WINDOW_TARGETS * target_s
+        # A single voter cannot lower the estimate any further (see `MIN_LONE_SHARE`).
         if len(votes) == 1 < len(known) and self._estimate < MIN_LONE_SHARE * self._capacity:
             queue_s = min(queue_s, target_s)
 
@@ -425,6 +482,7 @@ class RateController:
             self._estimate = min(self._estimate, OVERFLOW_LEAD * self._delivery.bits_per_s)
         else:
             self._overflow_s = max(0.0, self._overflow_s - OVERFLOW_DECAY * elapsed_s)
+        # If the queue has drained during a slowdown, it was this peer's own (see `SLOWDOWN_S`).
         if self._is_slowed_down and is_clear and queue_s < target_s + 8 * MIN_FRAME_BYTES / self._delivery.bits_per_s:
             self._capacity = min(self._capacity, self._delivery.bits_per_s)
         self._floored_s = self._floored_s + elapsed_s if self._estimate <= FLOOR * self._capacity else 0.0
@@ -442,7 +500,11 @@ class RateController:
         return min(self._max_bits_per_s, max(MIN_BITS_PER_S, share * self._capacity))
 
     def _raise_estimate(self, exponent: float, confirmed: list[float]) -> None:
-        """Raise the estimate as far as the user's limit and the sorted confirmed rates allow."""
+        """Multiply the estimate by exp(`exponent`), within the user's limit and `MAX_LEAD`.
+
+        `confirmed` holds the partners' confirmed rates in ascending order. With three or more partners, the second
+        highest is used, so that no single partner can raise the rate.
+        """
         ceiling = min(self._max_bits_per_s, MAX_LEAD * confirmed[-2 if len(confirmed) > 2 else -1])
         estimate = min(max(ceiling, self._estimate), self._estimate * math.exp(exponent))
         if self._estimate < NEAR_CAPACITY * self._capacity <= estimate:
@@ -450,7 +512,11 @@ class RateController:
         self._estimate = estimate
 
     def _update_bandwidth(self, elapsed_s: float, is_clear: bool) -> None:
-        """Smooth the rate. It says something about the capacity only while the queue is short."""
+        """Update the moving average of the available bandwidth.
+
+        The capacity is updated only if `is_clear`, because a long queue means that the rate is too high or that other
+        traffic is using the connection.
+        """
         share = OVERFLOW_SHARE if self._overflow_s > MIN_OVERFLOW_S else 1.0
         self._available = _approach(self._available, share * self.rate, elapsed_s / SMOOTHING_S)
         if is_clear and self.rate > self._capacity:

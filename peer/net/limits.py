@@ -150,7 +150,7 @@ class LoadMonitor:
         self._last_s = -math.inf
 
     def update(self, total_bytes: int, now_s: float) -> None:
-        """Update `is_overloaded` from the number of bytes that have been transferred until a later time."""
+        """Update `is_overloaded`, given the total number of bytes so far. `now_s` must increase with each call."""
         elapsed_s = now_s - self._last_s
         bits_per_s = 8 * (total_bytes - self._total_bytes) / elapsed_s
         self._mean_bits_per_s += (1 - math.exp(-elapsed_s / LOAD_MEMORY_S)) * (bits_per_s - self._mean_bits_per_s)
@@ -219,7 +219,11 @@ class RateLimits:
 
 
 def _bucket(bits_per_s: float | None) -> TokenBucket | None:
-    """Return a bucket that holds a paced frame, whose wait would otherwise be taken for a queue in the router."""
+    """Return the token bucket for a rate limit, or None if there is no limit.
+
+    The burst is large enough for the longest frame. Such a frame would otherwise wait in the bucket, and
+    `peer.net.ledbat` would mistake that delay for a queue in the router.
+    """
     return None if bits_per_s is None else TokenBucket(bits_per_s, max(BURST_BYTES, LONG_FRAME_S * bits_per_s / 8))
 
 

@@ -1,4 +1,4 @@
-"""From where the addresses of a join link can be reached, and what to tell its maker and its user about that."""
+"""Determine from where the addresses of a join link can be reached, and explain that to the user."""
 
 from __future__ import annotations
 
@@ -52,7 +52,10 @@ def select_first_node(multiaddrs: Sequence[str]) -> list[str]:
 
 
 def describe_scope(bootstraps: Sequence[str]) -> str:
-    """Tell the maker of a link from where it can be used. The result continues the words "the link"."""
+    """Return a description of where a link can be used, for the user who shares it.
+
+    The result completes a sentence that begins with "the link".
+    """
     best = max(bootstraps, key=scope_of)
     host = parse_multiaddr(best).host
     if (wsl := detect_wsl()) and wsl.is_behind_nat and host in local_hosts().values():

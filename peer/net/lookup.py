@@ -12,7 +12,10 @@ KEYS_AT_ONCE = 64
 """Number of concurrent key lookups when reading more than a sample."""
 
 MAX_KEY_RATIO = 4
-"""While a small swarm grows, a lookup also reads the keys of members that use up to this many times as many."""
+"""Limit on the additional keys that a lookup reads in a small swarm, as a multiple of this peer's number of keys.
+
+While a swarm grows, other members may already spread their records over more keys than this peer assumes.
+"""
 
 ReadKeys = Callable[[Sequence[int], bool], Awaitable[list[list[Member]]]]
 """Returns the records under each key that has not timed out. The second argument is whether to merge all replicas."""
@@ -37,11 +40,13 @@ async def look_up(
             break
         swarm.record_read([record for records in read for record in records], len(read), now())
         shuffled = [random.sample(records, len(records)) for records in read]
+        # If a key holds too many records, keep a random subset that prefers those of members.
         found = [each for records in shuffled for each in heapq.nlargest(MAX_PER_KEY, records, swarm.is_member)]
         # If too many keys were assumed, the sample is so small that it may hold only peers that have vanished.
         is_done = thorough if swarm.is_counted else bool(found) and number_of_keys(swarm.size) >= assumed_keys
     # Other peers may have another estimate of the swarm size, and so use other keys.
     keys = sorted({key_of(peer_id, factor * swarm.size) for peer_id in including for factor in (0.5, 1, 2)})
+    # The loop has read all keys that this peer assumes, so only those that other members use in addition remain.
     if swarm.is_counted:
         own = number_of_keys(swarm.size)
         used = max((number_of_keys(each.swarm_size) for each in found if swarm.is_member(each)), default=own)

@@ -30,7 +30,11 @@ MAX_BITS_PER_S = 1e9
 """The bandwidth that an unlimited connection reports."""
 
 FRAME_S = 0.1
-"""Duration of a frame. Shorter frames would cost more events, and there is no household whose traffic they delay."""
+"""Time that it takes to send a frame, in seconds.
+
+It is longer than on a real network, because shorter frames would make a simulation slower, and there is no other
+traffic that long frames could delay.
+"""
 
 
 @dataclass(frozen=True)
@@ -173,7 +177,7 @@ class MemoryNetwork:
 
     @property
     def bootstraps(self) -> tuple[str, ...]:
-        """Always None, since a hub needs no bootstrap nodes."""
+        """Always empty, since a hub needs no bootstrap nodes."""
         return ()
 
     @property

@@ -56,6 +56,8 @@ PROBE_TIMEOUT_S = 4.0
 ROUTE_TIMEOUT_S = 30.0
 PUNCH_TIMEOUT_S = 2.5
 CHOSEN = b"+"
+"""The byte with which the inviting peer marks the connection that it has selected."""
+
 MAX_ATTEMPTS = 32
 """Maximum number of connections accepted per hole punching attempt.
 
@@ -63,13 +65,19 @@ A limit is needed because any host can connect to the port.
 """
 
 MAX_INVITATIONS = 4
-"""Number of peers behind NAT that a peer invites at once. When a swarm votes, all of its peers turn to one relay."""
+"""Maximum number of peers behind NAT to which this peer is connecting at a time.
+
+During a vote, all peers call many others at once, which would otherwise overload the relay that they share.
+"""
 
 RELAY_ONLY_S = 600.0
 """Time to wait after a failed hole punching attempt before trying again with the same peer, in seconds."""
 
 MAX_ANSWERS = 128
-"""Maximum number of connections that a peer has been invited to. Each inviting peer may keep idle ones for reuse."""
+"""Maximum number of open connections that this peer has set up in answer to invitations.
+
+The limit is high, because the inviting peers keep idle connections open in order to reuse them.
+"""
 
 
 # ------------------------------------------------------------------ hole punching
@@ -178,9 +186,12 @@ class NatTraversal:
     async def dial(self, address: str, timeout_s: float) -> OutboundStream:
         """Open a stream to a direct ("KEY@host:port") or relayed ("KEY@host:port/RELAY KEY") address.
 
-        A connection through a relay is completed even if the timeout expires, and is then kept for the next call. A
-        relay that is overloaded would otherwise work only on connections that nobody waits for any more.
-        Only one connection to a peer is set up at a time, and a caller takes whichever becomes idle first.
+        A connection through a relay is completed even if the timeout expires, and is then kept for the next call.
+        Otherwise, if an overloaded relay took longer than the timeout, every attempt would be abandoned halfway and
+        none would ever succeed.
+
+        Only one connection to a peer is set up at a time. A caller takes the first connection to that peer that becomes
+        idle, whether it is the new one or one that another stream has released.
 
         Raises:
             Unreachable: If no connection to the peer can be established within the timeout.
@@ -308,7 +319,9 @@ class NatTraversal:
             return await self._call_back(peer_id, token), "reversed"
         own, keep = self._own_address(relay), False
         connection = await self._open(relay, may_punch=not own and peer_id not in self._relay_only)
-        if self._dialer.is_blocked(relay):  # The relay passes on only the address from which it sees this peer come.
+        # The relay accepts an address only if it has the host from which the call comes. Over a detour, that may be
+        # another host, so the invited peer cannot be asked to dial this one.
+        if self._dialer.is_blocked(relay):
             own = ""
         arriving = self._relay.expect(token) if own else None
         try:
@@ -397,7 +410,11 @@ async def _await_arrival(arriving: asyncio.Future[IncomingPipe]) -> IncomingPipe
 
 
 def _connection_name(peer_id: str, relay: str, is_relayed: bool) -> str:
-    """Return the name under which a connection is kept. Traffic follows a peer that moves to a better relay."""
+    """Return the name under which a connection is kept for reuse.
+
+    The name of a relayed connection includes the relay, so that it is not reused after the peer has moved to another
+    one.
+    """
     return f"{peer_id}, relayed by {relay}" if is_relayed else peer_id
 
 

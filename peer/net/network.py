@@ -369,7 +369,11 @@ class InternetNetwork:
         return await self._dht.last_records(run_id)
 
     def _with_nearest_first(self, member: Member) -> Member:
-        """Put a member's addresses last if this machine has no route to them, or has joined through another VPN."""
+        """Return a member with the addresses first that this machine is most likely to reach.
+
+        If this peer has joined through a VPN, these are the addresses in the same VPN. Otherwise, they are the host
+        names and the IP addresses to which this machine has a route.
+        """
         if len(member.addresses) < 2:
             return member
 
@@ -444,7 +448,8 @@ class InternetNetwork:
         """Look up this machine's addresses, which may have changed or may have been unknown at startup."""
         if self._announce is None:
             found = self._listen or await _own_host(self._dht.bootstraps)
-            self._host = self._host if is_loopback(found) and not self._listen else found  # It may be offline.
+            # If only the loopback address is found, the machine may be offline for a moment, so keep the last address.
+            self._host = self._host if is_loopback(found) and not self._listen else found
             self._vpn_hosts = [] if self._listen or is_loopback(self._host) else vpn_hosts()[:MAX_VPNS]
             self._other_hosts = [] if self._listen else [*local_hosts().values(), *interface_hosts()]
 
@@ -457,9 +462,10 @@ class InternetNetwork:
 
     @property
     def _is_announced_entry(self) -> bool:
-        """Whether the others have joined at the announced address, which then holds whatever a check finds.
+        """Whether this node has an announced address and no bootstrap node, so that all others join at that address.
 
-        A check dials the host from which a connection comes, and a pod's connections may leave from another one.
+        The address is then published even if the reachability check fails. That check dials the host from which this
+        node's connections come, and in a container or a rented pod, that host may differ from the announced one.
         """
         return self._announce is not None and not self._dht.bootstraps
 
@@ -479,7 +485,11 @@ class InternetNetwork:
             await asyncio.sleep(CHECK_S)
 
     async def _choose_dht_mode(self) -> None:
-        """Store records only if other nodes can read them. On a private network, nobody can check that."""
+        """Act as a DHT server, which stores records, only if other nodes can dial this one to read them.
+
+        An entry node is always a server. If there is no peer that could check the reachability, as on a private
+        network, this node is assumed to be reachable.
+        """
         is_reachable = bool(self._traversal.own_addresses) or not self._monitor.has_observers
         await self._dht.set_server(self._is_entry or (is_reachable and not (self._is_client or self._relay.is_paused)))
 
@@ -517,7 +527,9 @@ class InternetNetwork:
                 # Update the estimated number of relays, which determines the DHT key of this record.
                 await self._read_relays()
                 claims = Claims(up_bits_per_s=self._relay.bits_per_s, is_overloaded=load.is_overloaded)
-                if self._relay.is_paused:  # A volunteer's pause is routine, but a server has used up its quota.
+                # A volunteer's pause is routine. A public server pauses when it has used up its quota, so it reports an
+                # overload, which alerts the organizer.
+                if self._relay.is_paused:
                     claims = Claims(up_bits_per_s=0.0, is_overloaded=self._is_public)
                 end_s, node = self.now() + RELAY_LIFE_S, self.bootstraps[0]
                 size = self._dht.swarm_size(RELAYS).size
@@ -529,7 +541,8 @@ class InternetNetwork:
 def rank_relays(relays: Sequence[Member], bootstrap_ids: Collection[str], own_id: str) -> list[Member]:
     """Return the bootstrap nodes, fastest first, and then the other relays in an order that differs between peers.
 
-    Volunteers thus relay only while no public node does, and none can attract all traffic by overstating its rate.
+    As a result, volunteers are used as relays only after the bootstrap nodes. The rates that volunteers claim are
+    ignored, so that none of them can attract all traffic by overstating its rate.
     """
 
     def rank(relay: Member) -> tuple[float, int]:

@@ -8,7 +8,7 @@ from peer.errors import Unreachable
 
 
 class Obstacle(Enum):
-    """What has ended a connection attempt. Each value continues a sentence that begins with the address."""
+    """The reason why a connection attempt failed. Each value completes a sentence that begins with the address."""
 
     SILENCE = "does not answer, so either it is offline, or a firewall on one of the two sides drops the connection"
     NO_ROUTE = "cannot be reached from this side, because this machine's network has no route to it"
@@ -44,5 +44,8 @@ _SIGNS = {
 
 
 def recognize_obstacle(error: str) -> Obstacle:
-    """Return the obstacle behind a message of the operating system or of gRPC, which has no error codes for them."""
+    """Return the obstacle that an error message of the operating system or of gRPC describes.
+
+    The text has to be matched, because gRPC has no separate status codes for these causes.
+    """
     return next((obstacle for sign, obstacle in _SIGNS.items() if sign in error.lower()), Obstacle.SILENCE)

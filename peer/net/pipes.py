@@ -21,7 +21,10 @@ from peer.net.obstacles import DialError, Obstacle, recognize_obstacle
 logger = logging.getLogger(__name__)
 
 PACKET_BYTES = 64 << 10
-"""Connections take turns by packets of at most this size, so that all of them progress on a busy relay."""
+"""Maximum size of the chunks in which data is forwarded, in bytes.
+
+The connections of a relay share its rate limit chunk by chunk, so small chunks let all of them make progress.
+"""
 
 IDLE_TIMEOUT_S = 120.0
 """Idle time, in seconds, after which a relayed connection is closed."""
@@ -178,7 +181,8 @@ class LoopbackPorts:
         """Forward one connection from a loopback port to a pipe, and return the port's address."""
         listener = socket.create_server((LOOPBACK, 0))
         listener.setblocking(False)
-        # Nagle's algorithm would hold frames back for 40 ms, which their sender takes for a queue in its router.
+        # Disable Nagle's algorithm. It would hold frames back for 40 ms, and their sender would mistake that delay for
+        # a queue in its router.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
         async def accept() -> None:

@@ -29,7 +29,10 @@ def save_port(home: Path, port: int) -> None:
 
 
 def prefer_port(home: Path, seed: str) -> None:
-    """Derive the port of a new home from `seed`, so that other peers also find it after it was restored."""
+    """Derive the port from `seed`, unless the home already has one.
+
+    A home that is recreated with the same seed thus gets the same port, and the addresses that others know stay valid.
+    """
     if not (home / PORT_FILE).exists():
         save_port(home, PREFERRED_PORTS[zlib.crc32(seed.encode()) % len(PREFERRED_PORTS)])
 

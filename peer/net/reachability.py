@@ -136,7 +136,8 @@ class ReachabilityMonitor:
 
     async def _wait(self, seconds: float, hosts: dict[int, str]) -> None:
         """Wait until the next measurement is due or the network changes."""
-        due_s = runtime.uptime() + seconds  # A port mapping also expires during a suspend.
+        # Use a clock that keeps running during a suspend, because the lease of a port mapping also keeps running.
+        due_s = runtime.uptime() + seconds
         while runtime.uptime() < due_s:
             if await wait_for_event(self._relay_lost, TICK_S) or await asyncio.to_thread(local_hosts) != hosts:
                 return
@@ -149,7 +150,7 @@ class ReachabilityMonitor:
         usable = [[each for each in relays if _version_of(each) == version] for version in hosts]
         self.has_observers = bool(relays)
         found: list[tuple[Reachability, list[str]]] = []
-        # Without a route of its own, this machine may still reach them through a gateway.
+        # If this machine shares no IP version with any relay, try them all, because a gateway may still reach them.
         for group in filter(None, usable if any(usable) else [relays]):
             # A relay serves both IP versions with one registration, and a second one would replace the first.
             may_register = self.may_register and all(each.route != "relayed" for each, _ in found)
@@ -160,9 +161,11 @@ class ReachabilityMonitor:
         self._traversal.own_addresses = tuple(address for address in self.addresses if "/" not in address)
 
     async def _drop_vanished(self, relays: Sequence[str]) -> Sequence[str]:
-        """Return the first relays that accept connections, since a record outlives its relay."""
+        """Return the relays that answer or have registered this peer. Records may name relays that have left."""
         alive = await find_responsive(relays, self._traversal.can_reach, CANDIDATES)
-        if self.addresses and not alive:  # A saturated uplink must not cost this peer its verified addresses.
+        # If no relay answers, the cause may be this peer's own saturated uplink. Keep all of them in that case, so that
+        # the peer does not give up its verified addresses without another check.
+        if self.addresses and not alive:
             return relays
         return [each for each in relays if each in alive or each in self._registered]
 

@@ -55,14 +55,17 @@ CONNECT_TIMEOUT_S = 10.0
 
 DIAL_BACK_TIMEOUT_S = 3.0
 REACH_TIMEOUT_S = 6.0
-"""Time for reaching the target of `Forward`, after which its caller is still waiting to hear of the failure."""
+"""Time that a gateway spends on reaching the target of `Forward`, in seconds.
+
+It is shorter than `CONNECT_TIMEOUT_S`, so that the caller is still waiting when the gateway reports a failure.
+"""
 
 MAX_REGISTERED = 256
 MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER = 384, 96
 """Maximum number of relayed connections: `MAX_CONNECTIONS` in total, and `MAX_CONNECTIONS_PER_PEER` per peer.
 
-A peer behind a symmetric NAT keeps one to each peer that it has recently talked to. Most of them are idle. A peer
-that cannot dial out keeps another one to each DHT node.
+The limits are high, because a peer behind a symmetric NAT keeps a relayed connection to each peer that it has recently
+talked to, although most of them are idle. A peer that cannot dial out also keeps one to each DHT node.
 """
 
 MAX_CALLS_PER_PEER = 128

@@ -27,5 +27,5 @@ def make_ticket(secret: str, peer_id: str) -> bytes:
 
 
 def has_ticket(secret: str, name: str, ticket: bytes) -> bool:
-    """Return whether a ticket is valid for a peer id or a DHT node's key. Without a secret, everybody is admitted."""
+    """Return whether a ticket is valid for a peer id. Without a secret, everybody is admitted."""
     return not secret or hmac.compare_digest(ticket, make_ticket(secret, name))

@@ -1,8 +1,10 @@
 """Paces the streams of a peer, and measures their delay for `peer.net.ledbat`.
 
-Every message carries the time at which it was sent, and echoes the timestamps of one that has arrived, as in NTP.
-Some frames ask for a *report*, which is a message that consists of nothing else. Users of a stream see none of this,
-but they have to keep receiving while they send frames.
+Every message carries the time at which it was sent, and echoes the timestamps of one that has arrived, as in NTP. Some
+frames also ask the receiver for a *report*, which is a message that contains only these timestamps.
+
+Reports are hidden from the users of a stream. However, they are processed inside `receive`, so a user has to keep
+calling it while sending frames.
 """
 
 from __future__ import annotations
@@ -87,7 +89,8 @@ class PacedStream:
         self._uplink = uplink
         self._route = route
         self._sending = asyncio.Lock()
-        self._echo: Echo | None = None  # of the fastest message since the last echo
+        # The timestamps of the fastest message that has arrived since this stream last sent an echo.
+        self._echo: Echo | None = None
         self._frame_bytes = 0  # received so far
         self._is_report_due = False
         self._last_window = uplink.windows.get(stream.connection_id) or Window()
@@ -149,7 +152,8 @@ class PacedStream:
             ProtocolError: If a timestamp is invalid.
         """
         if self._is_report_due and not self._sending.locked():
-            with suppress(Unreachable):  # The partner's last messages may still be waiting.
+            # A report cannot be sent if the partner has closed the stream, but its last messages must still be read.
+            with suppress(Unreachable):
                 await self._send_stamped(Message(), timeout_s, has_echo=True)
         end_s = self._uplink.now() + timeout_s
         left_s = timeout_s
@@ -168,13 +172,14 @@ class PacedStream:
 
     @property
     def _window(self) -> Window:
-        """The stream's window, which follows that of the previous stream on its connection until the first frame."""
+        """The stream's window. Until the first frame, it is derived from that of the connection's previous stream."""
         return self._used_window or self._last_window.resume(self._uplink.now())
 
     def _payload_bytes(self, message: Message) -> int:
-        """Return the size of the payload if a message is part of a leg or of a block, and otherwise 0.
+        """Return the size of the payload if a message is a frame of an exchange or a fragment of a state, or else 0.
 
-        The fragments of a run's files are not. Their sender ends the stream, and a late report would then discard them.
+        Fragments of a run's files count as 0, so that they never ask for a report. Their sender ends the call after the
+        last one, and gRPC discards the unread messages of a call if a report is written after its end.
         """
         return len(message.fragment.payload if self._has_blocks else message.frame.payload)
 
@@ -215,6 +220,7 @@ class PacedStream:
             self._report_delay(echo, now_s - echo.sent_s - (message.sent_s - echo.received_s))
         self._has_blocks |= message.HasField("state_header")
         self._frame_bytes += (payload_bytes := self._payload_bytes(message))
+        # Keep the timestamps of the message with the lowest one-way delay, and note how much slower the latest one was.
         if self._echo is None or (late_s := now_s - message.sent_s - (self._echo.received_s - self._echo.sent_s)) <= 0:
             self._echo = Echo(sent_s=message.sent_s, received_s=now_s, size_bytes=payload_bytes or message.ByteSize())
         else:
@@ -231,6 +237,8 @@ class PacedStream:
         if not 0 <= rtt_s <= now_s:  # One of the machines has been suspended in the meantime.
             return
         delay_s = self._route.measure_queue(echo.received_s - echo.sent_s, rtt_s, now_s)
+        # Subtract the parts of the delay that are not queueing: the message's transmission and the CPU time on each
+        # side.
         own_s = uplink.controller.transmission_s(echo.size_bytes) + uplink.lag_s + self._partner_lag_s
         queue_s = max(0.0, delay_s - own_s)
         acked_bytes = self._window.acknowledge(echo.frame_bytes, queue_s, uplink.controller.target_s)

@@ -20,7 +20,8 @@ class Version:
 
     Attributes:
         protocol: Version of the wire protocol.
-        release: Package version, which a latecomer has to install. Empty if the peer does not report it.
+        release: Package version, which tells a user with an incompatible version what to install. Empty if the peer
+            does not report it.
     """
 
     protocol: int = PROTOCOL

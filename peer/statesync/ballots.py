@@ -1,4 +1,9 @@
-"""Find out which models the voters hold now. Their records may be several rounds old, or belong to dead peers."""
+"""Ask the voters which models they hold now.
+
+The *voters* are the members in this peer's quorum (see `peer.membership.quorum`) and the auxiliary peers. A *ballot* is
+a voter's state summary. The summaries in the DHT are not enough, because a record may be several rounds old or belong
+to a dead peer.
+"""
 
 from __future__ import annotations
 
@@ -19,18 +24,28 @@ from peer.system import runtime
 from peer.system.tasks import task_group
 
 MAX_ASKED = 16
-"""Number of voters that are called. The others vote with their records, because a call may need a relay."""
+"""Maximum number of voters that are called.
+
+Calls are limited because each one may need a relay. For the remaining voters, the summary in their record is used.
+"""
 
 TIMEOUT_S = 15.0
 MIN_GRACE_S, MAX_GRACE_S = 2.0, 6.0
-"""Bounds on the wait for members that may be dead, and have nothing new to offer. It is otherwise a tenth of a round.
+"""Bounds on the *grace period*, which is a tenth of a round, in seconds.
 
-A member that misses it is not used as a donor, so the upper bound leaves time to connect through a relay.
+After this period, a peer stops waiting for voters that are unlikely to report a better model than those that have
+answered. Such a voter is then not used as a donor, so the upper bound leaves enough time to connect through a relay.
 """
 
 
 class Ballots(NamedTuple):
-    """The voters with their latest summaries, and those of them that have answered. A silent one has no addresses."""
+    """The result of `collect_ballots`.
+
+    Attributes:
+        voters: The voters with their latest summaries. The addresses of those that were called but did not answer are
+            removed, so that they are not chosen as donors.
+        answers: The voters that have answered.
+    """
 
     voters: list[Member]
     answers: list[Member]
@@ -45,7 +60,7 @@ def read_ballots(members: MemberList, replica: Replica) -> list[Member]:
 async def collect_ballots(members: MemberList, replica: Replica) -> Ballots:
     """Look up all voters and call some of them. A silent voter still votes for as long as its record is fresh."""
     await members.refresh(voters=True)
-    # The furthest records are the ones that need checking, and that may lead to a download.
+    # Call the voters with fresh records and the most work first, because their claims may lead to a download.
     records = sorted(
         read_ballots(members, replica), key=lambda each: (not is_fresh(each, members.now()), -each.summary.tokens)
     )
@@ -61,9 +76,11 @@ async def collect_ballots(members: MemberList, replica: Replica) -> Ballots:
 
 
 def _allow_for_age(member: Member, seconds: float, replica: Replica) -> Member:
-    """Add the rounds that have passed since a record was written. Its count stays, and only becomes less certain.
+    """Return a member with the round that it has probably reached in the `seconds` since its record was written.
 
-    If the member is not training or the run's rounds have no fixed duration, it is returned unchanged.
+    Its count of work is not extrapolated. Instead, `recent_tokens` is increased, which widens the range of counts that
+    are taken for the same model. If the member is not training or the run's rounds have no fixed duration, it is
+    returned unchanged.
     """
     if not (round_s := member.claims.tokens_per_s and replica.run.round_seconds):
         return member
@@ -86,6 +103,7 @@ async def _request_summaries(members: MemberList, voters: Sequence[Member], repl
         return check_lag(one.summary, other.summary, replica.limits.max_lag) is None
 
     def is_redundant(voter: Member) -> bool:
+        """Return whether a voter is not worth waiting for, because it seems dead or is not ahead of an answer."""
         if not is_fresh(voter, members.now()):
             return bool(answers)
         return any(voter.summary.tokens <= each.summary.tokens or is_near(voter, each) for each in answers)

@@ -140,7 +140,11 @@ class BlockLayout:
         return b"".join(parts)
 
     def decode(self, index: int, payload: bytes) -> BlockValues:
-        """Decode a block from `block_bytes[index]` bytes. The rounding error of a weight never enters its momentum."""
+        """Decode a block from `block_bytes[index]` bytes.
+
+        The anchor is computed from the rounded weights and the local update. The rounding error of a weight thus
+        cancels in their difference, and does not enter the outer momentum.
+        """
         values = []
         end = 0
         for segment in self.blocks[index]:

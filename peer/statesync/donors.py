@@ -39,10 +39,10 @@ def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Me
 
 
 class Backoff:
-    """Limits the downloads of one model that a false summary or a failing donor can cause.
+    """Delays repeated downloads of one model, so that a false summary or a failing donor cannot cause many of them.
 
     Attributes:
-        next_s: The time before which no donor is searched for during training.
+        next_s: The monotonic time before which the peer does not search for a donor during training.
     """
 
     def __init__(self) -> None:

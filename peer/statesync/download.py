@@ -56,7 +56,8 @@ class Download:
         run: The definition of the run.
         file: Receives the blocks.
         progress: The progress callback.
-        can_mix: If False, a donor that answers discards the blocks of all other donors and snapshots.
+        can_mix: Whether blocks from several donors may be combined. If False, the stored blocks of all other donors and
+            snapshots are discarded as soon as a donor answers.
 
     Attributes:
         headers: The latest valid header of each donor, keyed by peer id.
@@ -105,8 +106,9 @@ class Download:
     def state(self, donor: Member) -> State:
         """Return the state in the complete file, as described by a donor's header. This reads the frozen parameters.
 
-        The donors train on during a download, so the state has the work of its middle block, if that has arrived in
-        this attempt.
+        The donors keep training during a download, so early blocks contain less work than late ones. The state gets the
+        work counter that was sent with the middle block, which approximates the average. If that block was stored by an
+        earlier attempt, the counter in the header is used.
 
         Raises:
             ProtocolError: If the frozen parameters do not match their hash, or if the header is malformed.

@@ -80,7 +80,8 @@ class StateFetcher:
         reject: Function that is called with the id of a donor that has sent an invalid state.
 
     Attributes:
-        busy_donors: Number of donors that may succeed later. The caller resets this number.
+        busy_donors: Number of donors that have failed but may succeed later, because they were busy or were
+            contradicted by the witnesses. The caller resets this number.
         downloaded: Fraction of the state that is present, rounded down to 0.01, or None unless a download is running.
         mismatches: Maps the ids of recent donors to a description of how their models differ from the local model.
     """
@@ -191,7 +192,9 @@ class StateFetcher:
         except ProtocolError as error:
             suspects = file.donors | {donor.peer_id}
             await self.delete()
-            if len(suspects) > 1:  # Witnesses do not cover the frozen parameters, so nobody can be blamed yet.
+            # The witnesses do not check frozen parameters, so it is unknown which donor has sent the invalid data.
+            # Download again from one donor at a time to find out.
+            if len(suspects) > 1:
                 return await self._attempt(remaining, layout, witnesses, can_mix=False)
             remaining.remove(donor)
             self._report_failure(donor, error)

@@ -27,7 +27,10 @@ PARTS = ("weights", "fixed", "buffers")
 MAX_DIMENSIONS = 16
 
 COPIES = {"weights": 3, "fixed": 2, "buffers": 2}
-"""Copies of each part that a peer without an inner optimizer holds: the model, the anchor, and exchanges in transit."""
+"""Estimated number of copies of each part that a peer without an inner optimizer holds in memory.
+
+The weights are needed for the model, for the anchor and for exchanges in transit. The other parts have no anchor.
+"""
 
 
 async def fetch_shapes(members: MemberList) -> StateHeader:

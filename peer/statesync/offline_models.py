@@ -23,7 +23,8 @@ def find_offline_model(records: Sequence[Member], online: Collection[StateSummar
     def is_ahead(one: StateSummary, other: StateSummary) -> bool:
         if one.generation != other.generation:
             return one.generation > other.generation
-        return one.tokens - other.tokens > one.recent_tokens / 2  # The last steps of any peer leave with it.
+        # A peer that leaves takes along its last steps, which it has not yet averaged, so a small lead is normal.
+        return one.tokens - other.tokens > one.recent_tokens / 2
 
     return next((each for each in records if all(is_ahead(each.summary, other) for other in online)), None)
 
@@ -40,12 +41,14 @@ class OfflineModelAlarm:
     async def run(self, delay_s: float = 0.0) -> None:
         """Check after a delay, and then periodically until cancelled.
 
-        An alarm that is still on is logged again, because the status ignores one that precedes the `start` event.
+        If the alarm is still on from an earlier call, it is logged again, because the peer's status ignores alarms that
+        precede the latest `start` event.
         """
         await asyncio.sleep(delay_s)
         records: list[Member] = []
         for checks in itertools.count():
-            # After a suspend, the first lookup may fail. Reused records make members that are online look offline.
+            # Look the records up again if there are none, because the first lookup after a suspend may fail. Also do so
+            # before raising the alarm, because old records make members that are online look offline.
             if not records or checks % CHECKS_PER_LOOKUP == 0 or (not self._is_on and self._find(records)):
                 records = await self._members.find_last_records()
             found = self._find(records)
@@ -57,7 +60,8 @@ class OfflineModelAlarm:
 
     def _find(self, records: Sequence[Member]) -> Member | None:
         members = self._members
-        known = [*(each for each in records if each.addresses), *members.live]  # The latter are outdated after a pause.
+        # The member list is outdated after a pause, so the last records are also used to tell who is online.
+        known = [*(each for each in records if each.addresses), *members.live]
         online = {each.peer_id: each.summary for each in known if is_fresh(each, members.now())}
         offline = [each for each in records if each.peer_id not in online and self._is_offline_model(each)]
         return find_offline_model(offline, [self._replica.summary, *online.values()])

@@ -1,15 +1,19 @@
 """The rule by which a peer gives up its model: the model with more work wins, unless it measures worse.
 
 Work is the count that travels with the weights (`peer.net.records.work_counter`). Peers whose counts and rounds are
-close hold the same model, and average. Of any other two models, the holders of the one with less work download the
-other, and measure both on data that its donors cannot know. Neither a later round nor a majority makes up for work.
+close are considered to hold the same model, and average with each other. If two models are further apart, the holders
+of the one with less work download the other. They then measure the loss of both on data that the donors cannot know. A
+model with less work does not win by being at a later round or by having more holders.
 
-A count is a claim, so the fewer members vouch for it, the lower the loss has to be (`_find_margin`). In particular,
-peers that train together accept neither a higher loss nor an earlier round from one member. Such a member moves on to
-their round instead (`find_later_round`). A peer without `eval_fn` has only the checks that need no loss.
+Counts are self-reported and can be false. The fewer members report a count, the lower the loss of their model therefore
+has to be (`_find_margin`). In particular, peers that train together do not adopt the model of a single member if it has
+a higher loss or is at an earlier round. In the latter case, that member advances to their round instead
+(`find_later_round`). A peer without `eval_fn` cannot measure a loss, and applies only the other checks.
 
-A model is given up for one without more work only if it is unusable, rolled back or rejected by the others, or if the
-run has ended on another (`Cause`).
+A peer adopts a model that does not have more work only if its own is unusable, has been rolled back or has been
+rejected by the others, or if the run has ended on the other model (`Cause`).
+
+See "Replacing state" in docs/protocol.md for the complete rule.
 """
 
 from __future__ import annotations
@@ -25,13 +29,13 @@ from peer.net.records.validation import with_margin
 from peer.statesync.swarm_view import Group, SwarmView, find_groups
 
 NOISE_MARGIN = 0.02
-"""Relative difference in loss that proves nothing."""
+"""Relative difference in loss that is small enough to be measurement noise."""
 
 NON_IID_MARGIN = 1.0
 """Replaces `CLEAR_MARGIN` if peers have different data, since training on the others' data can raise a peer's loss."""
 
 MAX_LEAP = 0.5
-"""Fraction of the run that one member can claim to be ahead without having a lower loss to show for it."""
+"""Fraction of the run by which a single member may claim to be ahead. A larger lead requires a lower loss."""
 
 
 class Cause(StrEnum):
@@ -46,7 +50,14 @@ class Cause(StrEnum):
 
 
 class Challenger(NamedTuple):
-    """A model that replaces this peer's if its loss is at most `margin` higher. A negative one demands a lower loss."""
+    """A model that may replace this peer's.
+
+    Attributes:
+        group: The peers that hold the model.
+        cause: Why this peer would adopt it.
+        margin: The relative amount by which its loss may exceed that of this peer's model. If the margin is negative,
+            its loss has to be lower by that amount.
+    """
 
     group: Group
     cause: Cause
@@ -57,9 +68,11 @@ class Losses(NamedTuple):
     """The losses of this peer's model and of a downloaded one, measured on the same data.
 
     Attributes:
-        conceded: The part of `own` that is due to earlier replacements. It is deducted, so margins do not compound.
-        untrained: The loss of the initial weights, if peers have different data. The others may have forgotten all that
-            this peer's model knows about its own data, so their model is compared with this loss.
+        conceded: The increase in loss that this peer has accepted in earlier replacements and not yet made up for. It
+            is deducted from `own`, so that a series of replacements cannot raise the loss by one margin each.
+        untrained: The loss of the initial weights, if peers have different data. A good model that was trained only on
+            the others' data can be as bad on this peer's data as an untrained one. It is therefore compared with the
+            higher of `own` and this loss.
     """
 
     own: float
@@ -87,7 +100,9 @@ class Decision(NamedTuple):
 def find_challengers(view: SwarmView) -> list[Challenger]:
     """Return the models that may replace this peer's, starting with the most work. A healthy swarm has none."""
     groups = find_groups(view)
-    if view.needs_state or not view.can_measure:  # Such a peer relies on the measurements of the others.
+    # A peer that has no trained model or no eval_fn cannot compare losses. It relies on the measurements of the others,
+    # and skips a model that more members have rejected than hold.
+    if view.needs_state or not view.can_measure:
         groups = [each for each in groups if view.count_rejections(each.holders, each.summary) <= len(each.holders)]
     challengers = []
     for group in groups:
@@ -103,18 +118,21 @@ def _find_cause(view: SwarmView, group: Group) -> Cause | None:
     theirs = group.summary
     if own.generation < view.generation:
         return Cause.ROLLBACK if own.weights == "trained" else Cause.UNTRAINED
-    if own.weights != theirs.weights:  # These are statuses: one of the two models is untrained or unusable.
+    # `weights` is a status, not a tensor. The statuses differ if one of the two models is untrained or unusable.
+    if own.weights != theirs.weights:
         return Cause.UNTRAINED if view.needs_state else None
     is_same_model = view.can_average(own, theirs)
     if theirs.is_final and (is_same_model or view.progress(own) >= 1):
         return Cause.FINAL
     needs_download = not is_same_model or _is_out_of_reach(view, group)
-    wins_tie = theirs.tokens == own.tokens and theirs.init_hash < own.init_hash  # Either initial weights will do.
+    # If the counts are equal, the lower hash of the initial weights wins, so that all peers make the same choice.
+    wins_tie = theirs.tokens == own.tokens and theirs.init_hash < own.init_hash
     if needs_download and (theirs.tokens > own.tokens or wins_tie):
         return Cause.UNTRAINED if view.needs_state else Cause.MORE_WORK
     if _is_left_out(view, group) and view.is_rejected_by(group):
         return Cause.REJECTED
-    # A partner whose loss has not risen only trails the others.
+    # Among holders of the same model, a higher loss usually means that this peer is slightly behind. It suggests damage
+    # only if the loss has also risen above this peer's own best one.
     is_worse = _has_higher_loss(own, theirs) and (view.has_loss_risen or not is_same_model)
     looks_damaged = is_worse or view.is_rejected_by(group)
     return Cause.DAMAGED if looks_damaged and view.can_measure and view.is_majority(group.holders) else None
@@ -127,10 +145,13 @@ def _find_margin(view: SwarmView, group: Group, cause: Cause, is_in_time: bool) 
     if not (is_in_time or view.is_majority(group.holders)):
         return None
     if group.sole_trainer and view.generation and not is_in_time:
-        return None  # The model from before a rollback would pass any measurement.
+        # A member could present the model from before the rollback, which has been trained for longer and would pass
+        # any measurement. Only the lack of time exposes such a claim.
+        return None
     if is_contested(view, group) and (_count_lead(view, group) < 0 or _is_unverifiable(view, group)):
         return None
-    # Without an organizer, anybody may have started the run earlier.
+    # A lack of time is suspicious only in a run with an organizer. Without one, the run has no signed start, and
+    # another peer may really have begun to train earlier than this one.
     is_doubtful = (_is_leap(view, group) and not view.run.non_iid) or (view.run.has_organizer and not is_in_time)
     if group.sole_trainer and is_doubtful:
         return -NOISE_MARGIN
@@ -140,7 +161,10 @@ def _find_margin(view: SwarmView, group: Group, cause: Cause, is_in_time: bool) 
 
 
 def is_contested(view: SwarmView, group: Group) -> bool:
-    """Return whether only one member's word, online or not, says that peers who train together are behind."""
+    """Return whether a single member claims to be ahead of this peer and its partners, and nobody backs that claim.
+
+    The claim is backed if the last record of any other member, online or not, is also far ahead of this peer.
+    """
     is_opposed = group.sole_trainer and view.partners - group.holders
     if not is_opposed or view.needs_state or view.is_final_model(group.summary):
         return False
@@ -155,10 +179,11 @@ def find_unverifiable(view: SwarmView) -> list[Group]:
 
 
 def _is_unverifiable(view: SwarmView, group: Group) -> bool:
-    """Return whether a peer that cannot measure a loss has no other evidence for one member's claim either.
+    """Return whether this peer can neither measure a loss nor find other evidence for a single member's claim.
 
-    A later round shows that this peer's model has been idle. A member that has done more of its work than the peers
-    that train it now has been seen to be faster than they are.
+    Two kinds of evidence make it plausible that the member has done more work. If it is at a later round, this peer's
+    model has not been trained for some time. If it has contributed more to this peer's model than this peer and its
+    partners together, it is known to be faster than they are.
     """
     own_work = sum(map(view.counter.work_of, {view.peer_id, *view.partners}))
     is_faster = sum(map(view.counter.work_of, group.holders)) > own_work
@@ -166,9 +191,10 @@ def _is_unverifiable(view: SwarmView, group: Group) -> bool:
 
 
 def _is_out_of_reach(view: SwarmView, group: Group) -> bool:
-    """Return whether only auxiliary peers hold a round's worth of work that this peer lacks.
+    """Return whether this peer trains alone, and lacks more than a round of work that only auxiliary peers hold.
 
-    They have no weight beside a lone member, so averaging would not bring that work.
+    An auxiliary peer has a negligible weight when it averages with the only member. That work would therefore not
+    arrive through exchanges, and has to be downloaded.
     """
     own = view.own
     is_behind = group.summary.tokens - own.tokens > view.round_tokens > 0
@@ -178,7 +204,8 @@ def _is_out_of_reach(view: SwarmView, group: Group) -> bool:
 def _is_in_time(view: SwarmView, group: Group, groups: Sequence[Group]) -> bool:
     """Return whether there has been time for a group's round and count since the training of this model began."""
     known = view.own
-    if view.needs_state:  # This peer knows the run's history only from the others.
+    # A peer without trained weights has no history of its own, so it takes the start from the largest group.
+    if view.needs_state:
         known = min(groups, key=lambda each: (-len(each.holders), each.summary.tokens, each.summary.round)).summary
     needed_s, known_s = (
         view.run.min_seconds(view.amendment, each.round, each.tokens) for each in (group.summary, known)
@@ -187,11 +214,12 @@ def _is_in_time(view: SwarmView, group: Group, groups: Sequence[Group]) -> bool:
 
 
 def _is_leap(view: SwarmView, group: Group) -> bool:
+    """Return whether a group is more than `MAX_LEAP` of the run ahead of this peer, which is still training."""
     return view.progress(group.summary) - view.progress(view.own) > MAX_LEAP and not view.own.is_done
 
 
 def _count_lead(view: SwarmView, group: Group) -> int:
-    """Return by how many rounds a group is ahead, or 0 if its round is close enough for averaging."""
+    """Return by how many rounds a group is ahead (negative if behind), or 0 if it is close enough for averaging."""
     lead = group.summary.round - view.own.round
     return lead if abs(lead) > view.run.limits.max_lag else 0
 
@@ -205,7 +233,11 @@ def _has_higher_loss(one: StateSummary, other: StateSummary) -> bool:
 
 
 def _usual_margin(view: SwarmView) -> float:
-    """Return the margin beyond which a loss is worse. A swarm's large steps keep its loss above a lone peer's."""
+    """Return the relative increase in loss above which a model counts as worse.
+
+    The margin is generous, because a swarm takes larger steps than a single peer. That keeps its loss higher during
+    training, even if its model has more work.
+    """
     return NON_IID_MARGIN if view.run.non_iid else CLEAR_MARGIN
 
 
@@ -249,10 +281,11 @@ def decide_replacement(view: SwarmView, challenger: Challenger, new_tokens: int,
 
 
 def find_later_round(view: SwarmView) -> int | None:
-    """Return the round to which a peer that is alone with the most work moves on, if others are at a later one.
+    """Return the later round of other peers to which this peer should advance without a download, or None.
 
-    Rounds are only the run's clock. The peer gives up the rounds in between if it can then average with the others, or
-    if they train together and would not go back for it.
+    This applies to a peer that has no partners and at least as much work as those peers. Rounds only measure the run's
+    time, so skipping some does not change the weights. The peer skips them if it can then average with the others. It
+    also does so if the others train together, because they would not adopt a single member's model at an earlier round.
     """
     own = view.own
     if view.needs_state or view.partners or own.is_final:
@@ -261,7 +294,8 @@ def find_later_round(view: SwarmView) -> int | None:
         theirs = group.summary
         is_later = _count_lead(view, group) > 0 and _is_in_time(view, group, groups) and not theirs.is_final
         would_average = view.can_average(replace(own, round=theirs.round), theirs) and not _is_leap(view, group)
-        # Early in a run, any two counts are close. Averaging with under half of the work would only dilute this model.
+        # Early in a run, any two counts are close enough for averaging. However, averaging with a model that has less
+        # than half of the work would only make this one worse.
         would_average &= theirs.tokens >= own.tokens / 2
         if is_later and theirs.tokens <= own.tokens and (would_average or _is_left_out(view, group)):
             return theirs.round

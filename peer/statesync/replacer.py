@@ -194,7 +194,9 @@ class StateReplacer:
             if pinned.exists() and checkpoint_list.select(self._home.path, str(pinned)).sha256 == order.sha256:
                 state = await self._read(str(pinned))
                 state.generation = order.generation
-                state.start_s = 0.0  # Nobody can be ahead of this model.
+                # Clear the start, so that it is derived again from the present time and the checkpoint's round. Other
+                # peers can then claim only the progress that has been possible since the rollback.
+                state.start_s = 0.0
                 await self._restore(state, "checkpoint", "rollback", "the organizer has rolled the run back")
         except ConfigError as error:
             logger.warning("cannot load the rollback checkpoint: %s. Repeat `peer run rollback`.", error)
@@ -306,7 +308,11 @@ class StateReplacer:
         return self._report_loss(view, decision, state.counter.count_missing(own), losses)
 
     def _find_max_tokens(self, group: Group) -> float:
-        """Return the highest count that is believed of a donor, whose latest steps the other holders may lack."""
+        """Return the highest count that a downloaded state may carry.
+
+        It is at most what any holder reports. It may exceed the holders' median by the work of a few rounds, because
+        the donor's latest steps may not have reached the other holders yet.
+        """
         lag_s = (self.replica.limits.max_lag + 1) * (self.replica.status.round_s or LIFE_S)
         return min(group.max_tokens, group.summary.tokens + self.replica.max_speed * lag_s)
 
@@ -319,7 +325,8 @@ class StateReplacer:
         donor = self._validator.measure_privately(state.model_tensors, cancelled)
         if donor is None or (own := self._validator.measure_privately({}, cancelled)) is None:
             return None
-        conceded = min(self._conceded, max(0.0, own - self._lowest_loss))  # Training may have made up for it.
+        # Only the part of an earlier increase that training has not yet made up for is still deducted.
+        conceded = min(self._conceded, max(0.0, own - self._lowest_loss))
         return Losses(own, donor, conceded, self._untrained_loss)
 
     def _decide(self, challenger: Challenger, new_tokens: int, losses: Losses | None, is_confirmed: bool) -> Decision:
@@ -330,7 +337,9 @@ class StateReplacer:
         if losses is not None and losses.donor == math.inf:
             return Decision(False, "non-finite", "the loss of that model is not finite")
         if losses is not None and view.needs_state and (is_confirmed or view.run.non_iid):
-            # A newcomer has nothing to lose, and an honest swarm may have overfitted, or never seen data like its own.
+            # A peer without trained weights has nothing to lose, so it ignores the losses unless they favor the
+            # download. Even an honest model can measure worse than an untrained one, if it has overfitted or has never
+            # seen data like this peer's.
             is_better = losses.donor <= with_margin(losses.own, -NOISE_MARGIN)
             losses = losses if is_better else None
         decision = decide_replacement(view, challenger, new_tokens, losses)
@@ -349,17 +358,21 @@ class StateReplacer:
         own = view.own
         theirs = group.summary
         state.round = theirs.round
-        # The holders have trained on during the download. Averaging closes that gap, so it counts as recent work.
+        # The holders have kept training during the download, so their count is higher than the state's. Count this gap
+        # as recent work, so that the peer is not taken for a fork of theirs. Averaging will close it.
         gap_tokens = max(0, theirs.tokens - state.tokens)
         state.settled_tokens = min(state.tokens - gap_tokens, max(0, theirs.tokens - theirs.recent_tokens))
-        # The start bounds all later claims, so one member must not be able to move it.
+        # The start time limits how much progress other peers can claim later. A peer that has trained weights therefore
+        # does not take it from a single member.
         state.start_s = own.start_s if group.sole_trainer and not view.needs_state else theirs.start_s
         # The holders may have ended their loops early, and this peer must not resume training on their final model.
         stays_done = theirs.is_final and own.is_done and not view.needs_state
         if stays_done:
             state.round = max(state.round, own.round)
         if state.init_hash == self.replica.state.init_hash:
-            state.origin = self.replica.state.origin  # The donor's is only a claim.
+            # The origin that a donor reports cannot be verified, so prefer this peer's own for the same initial
+            # weights.
+            state.origin = self.replica.state.origin
         self.replica.back_up(None if view.needs_state else group.sole_trainer)
         self.replace_state(state)
         if stays_done and not self.replica.clock.is_done:

@@ -48,7 +48,10 @@ MAX_POLL_S, QUIET_ATTEMPTS = 10.0, 3
 """Longest delay between two searches for a swarm that is offline, and the number of searches before a warning."""
 
 REFUSED_S = 10.0
-"""Time after which refusals are final. Until then, a new invitation may still be on its way to the peers."""
+"""Time after which a peer gives up if most members refuse it, in seconds.
+
+It retries until then, because the amendment that lists a new invitation may not have reached all members yet.
+"""
 
 PROBES = 4
 """Number of peers that are dialed at once, because most records may be those of peers that have vanished."""

@@ -1,9 +1,11 @@
 """Serve the blocks of this peer's state while it trains.
 
 A joiner gets each block from the live state, so a donor keeps no copy and holds the weights lock no longer than an
-exchange does. The blocks of a download therefore belong to different steps, a difference that training soon removes. An
-export is not trained any further, so exact requests are served from a snapshot on disk. Once the run has
-ended, the live state is served instead, because a joiner would take an earlier snapshot for the final model.
+exchange does. The blocks of a download therefore belong to different steps, a difference that training soon removes.
+
+An export is not trained any further, so requests for an exact copy are served from a consistent snapshot on disk. Once
+the run has ended, they are served from the live state instead, because a joiner would mistake an earlier snapshot for
+the final model.
 """
 
 from __future__ import annotations
@@ -43,21 +45,28 @@ MAX_READERS = 8
 """Maximum number of peers that download at the same time. Further requests are refused as "busy"."""
 
 MAX_JOINERS = 2
-"""The lower limit for peers that catch up from a member, whose uplink they share.
+"""Maximum number of joiners that download from a training member at the same time.
 
-The sooner the first ones are complete, the sooner they serve the others, so the number of holders grows exponentially.
+It is lower than `MAX_READERS`, because the joiners share the member's uplink. With fewer of them, the first ones finish
+sooner and can then serve the others, so the number of holders grows exponentially.
 """
 
 MAX_CALLERS = 256
 
 MAX_REQUESTS = 8
-"""Number of a reader's requests that are received before they are answered."""
+"""Maximum number of unanswered block requests that are queued for each reader."""
 
 MAX_BLOCK_S = 3600.0
-"""Maximum time between two requests while blocks are being sent, which covers the lowest rate of a stream."""
+"""Timeout for receiving a reader's next message, in seconds.
+
+It is long enough for the requested blocks to be sent at the lowest rate of a stream.
+"""
 
 SNAPSHOT_BYTES_PER_S = 1_000_000
-"""Maximum average rate at which other peers can make this peer write snapshots. Until then, a snapshot is reused."""
+"""Maximum average rate at which other peers can make this peer write snapshots.
+
+A snapshot is reused until its size divided by this rate has passed.
+"""
 
 CLEANUP_INTERVAL_S = 10.0
 
@@ -115,6 +124,8 @@ class StateServer:
         self.served_bytes = 0
         self.snapshot: Snapshot | None = None
         self._next_snapshot_s = 0.0
+        # An exact copy of the live state uses this id plus the revision as its snapshot id. A reader thus discards its
+        # earlier blocks if the state has been replaced or this peer has restarted.
         self._live_id = runtime.rng().getrandbits(63)
         self._snapshot_lock = asyncio.Lock()
         self._encoding_lock = asyncio.Lock()  # All readers together occupy at most one thread.

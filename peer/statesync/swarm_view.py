@@ -118,7 +118,8 @@ class Group(NamedTuple):
     Attributes:
         holders: Their peer ids.
         summary: The median of their summaries.
-        sole_trainer: The id of the member on whose word the model rests, if there is no other holder.
+        sole_trainer: The id of the holder, if there is only one and it is not an auxiliary peer. The model's claims
+            then depend entirely on that member's honesty.
         max_tokens: The highest count that a holder claims.
     """
 
@@ -129,7 +130,10 @@ class Group(NamedTuple):
 
 
 def find_groups(view: SwarmView) -> list[Group]:
-    """Return the models of the other members. There are none if this peer holds the final model of most of them."""
+    """Group the other members by the model that they hold.
+
+    The result is empty if this peer already holds the final model of the run, because no other one can replace it.
+    """
     members = _find_members(view)
     if (final := _find_final_group(view, members)) is None:
         return _divide(view, members)
@@ -146,7 +150,8 @@ def _find_members(view: SwarmView) -> dict[str, StateSummary]:
     current = {name: each for name, each in trained.items() if each.generation == view.generation}
     order = view.amendment.rollback
     if order and view.needs_state and (organizer := view.others.get(order.donor)):
-        # No loss can verify a rollback, so the organizer's peer says which model it is.
+        # The weights of a rollback may be worse than the current ones, so a loss cannot verify them. Only the peers
+        # that hold the same model as the organizer's peer are therefore considered.
         return {name: each for name, each in current.items() if view.can_average(organizer, each)}
     return current
 
@@ -154,21 +159,24 @@ def _find_members(view: SwarmView) -> dict[str, StateSummary]:
 def _find_final_group(view: SwarmView, members: Mapping[str, StateSummary]) -> Group | None:
     """Return the members that hold one final model, if they are most of those that are online.
 
-    Averaging cannot merge a model into a final one, so these peers are compared by their fingerprints. A model that is
-    final before the end of the run concerns only a peer whose loop has ended too.
+    Final weights no longer change by averaging, so close counts and rounds do not imply the same model. These peers are
+    compared by their fingerprints instead. A model that has become final before the end of the run is considered only
+    if this peer's training loop has ended too.
     """
 
     def is_final(other: StateSummary) -> bool:
         return other.is_final and (view.own.is_done or view.progress(other) >= 1)
 
     if holders := [name for name, each in members.items() if view.is_final_model(each)]:
-        return _form_group(view, holders, Stage.FINAL)  # The vote on it is over, so one holder is enough.
-    # An auxiliary peer that is not final has only not caught up yet.
+        # The run has already ended on this model in this peer's absence, so a single holder is enough.
+        return _form_group(view, holders, Stage.FINAL)
+    # An auxiliary peer that is not final merely lags behind the members, so it does not vote against a final model.
     trainers = view.find_trainers(members)
     asked = {name: each for name, each in members.items() if is_final(each) or name in trainers}
     ballots = {name: each if is_final(each) else None for name, each in asked.items()}
     if view.own.is_final:
-        ballots[""] = None  # A final model is not given up in a tie.
+        # Add a vote against for this peer, so that it does not give up its own final model in a tie.
+        ballots[""] = None
     vote = find_majority(ballots, lambda one, other: one.distance(other, view.origin) <= MAX_DISTANCE)
     return _form_group(view, vote.holders, Stage.FINAL) if vote.is_majority else None
 

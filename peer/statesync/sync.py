@@ -4,7 +4,8 @@
     `ballots`          `replacement`     `fetcher`                   `replacer`
 
 A peer that is behind leaves the swarm until it has caught up, because its steps would be lost. It keeps training during
-the download only if waiting has already failed, or if one member's claim would otherwise stop a whole swarm.
+the download in two cases: if waiting has already failed, or if it has partners and only one member claims to be ahead.
+Otherwise, any member could stop the whole swarm with a false claim.
 """
 
 from __future__ import annotations
@@ -81,7 +82,8 @@ class StateSync:
         final_model: Knows whether the run has ended in this peer's absence.
         is_busy: Whether `poll` is downloading or measuring a state.
         has_met_swarm: Whether a member has answered the last poll, and no model was left to download.
-        obstacle: The reason if this peer has rejected a model or has had its own rejected, or else an empty string.
+        obstacle: An explanation for the user if this peer has rejected another model, or if others have rejected its
+            own. Otherwise, an empty string.
     """
 
     def __init__(self, members: MemberList, replacer: StateReplacer, home: Home, events: EventLog) -> None:
@@ -95,13 +97,16 @@ class StateSync:
         self.is_busy = False
         self.has_met_swarm = False
         self.obstacle = ""
-        # The weights of a rollback and those at the end of the run are new models, which no earlier failure delays.
+        # There is one backoff per generation and stage. The weights of a rollback and those at the end of the run are
+        # new models, so earlier failures must not delay their download.
         self._backoffs = defaultdict[tuple[int, Stage], Backoff](Backoff)
         self._backoff = Backoff()  # that of the latest download
-        self._inquiries = Backoff()  # for members on another model, whose records do not show who is ahead
+        # Spaces out the calls to members that hold another model, if their records do not show which side is ahead.
+        self._inquiries = Backoff()
         self._last_seen: dict[str, StateSummary] = {}
         self._download_s = 0.0
         self._patience_s = 0.0  # how long the donors of the last attempt are worth waiting for
+        # Whether training has stopped for a download that was not adopted. Further downloads then run during training.
         self._has_waited_in_vain = False
         self._has_warned_of_progress = False
         self._random = runtime.rng()
@@ -129,7 +134,8 @@ class StateSync:
         Raises:
             ConfigError: If no peer provides a state.
         """
-        for _ in itertools.count() if self._replica.is_auxiliary else range(SEARCHES):  # A server is unattended.
+        # An auxiliary peer keeps searching, because it runs on a server where nobody would restart it.
+        for _ in itertools.count() if self._replica.is_auxiliary else range(SEARCHES):
             if await self.catch_up():
                 return
             self.check_same_model()
@@ -212,9 +218,13 @@ class StateSync:
             backoff.next_s = max(backoff.next_s, runtime.monotonic() + pause_s)
 
     async def _inquire(self, view: SwarmView) -> _Choice | None:
-        """Ask the members from time to time if some hold another model, and their records do not settle the matter."""
+        """Ask the members for their current summaries from time to time, if another model may be ahead of this one.
+
+        Records can be too old to show that. Each side compares its present count with the other side's last record, so
+        both may believe that they are ahead.
+        """
         clock = self._replica.clock
-        # Each side compares its present count with the other's record, so both may believe that they are ahead.
+        # A model whose record shows at least this count may have overtaken this peer's since the record was written.
         min_tokens = view.own.tokens - 2 * self._members.record_age_s * (clock.work_per_s + clock.others_per_s)
         apart = [each for each in view.others.values() if not view.can_average(view.own, each)]
         if not (any(each.tokens >= min_tokens for each in apart) or find_later_round(view)):
@@ -226,7 +236,10 @@ class StateSync:
         return await self._ask(is_waiting=False)
 
     async def check_rejections(self) -> None:
-        """Let an auxiliary peer give up one member's model, if more members have measured it as worse than train it."""
+        """Return an auxiliary peer to its fallback if more members have rejected its present model than train it.
+
+        An auxiliary peer cannot measure a loss, so this is how it recovers after it has followed a dishonest member.
+        """
         if isinstance(self._replica, AuxiliaryReplica) and (fallback := self._replica.fallback) is not None:
             view = self._view(read_ballots(self._members, self._replica))
             if view.count_rejections([self._members.peer_id], view.own) > len(view.partners):
@@ -241,7 +254,7 @@ class StateSync:
                 self._replica.queue.send("pace", partial(self._replica.clock.cut_short, own.round))
 
     def retry_donors(self) -> None:
-        """End all delays, because this peer is done and has no training time left to lose."""
+        """Reset all backoffs. This peer has finished training, so further downloads no longer cost training time."""
         self._backoffs.clear()
 
     # ------------------------------------------------------------------ choosing and downloading
@@ -262,13 +275,17 @@ class StateSync:
         self.fetcher.busy_donors = 0
         if (choice := await self._ask(is_waiting)) is None:
             return None
-        self._has_waited_in_vain |= is_waiting  # until the model has been adopted
-        if not choice.donors:  # The holders have died, and their records will expire, or they cannot be dialed.
+        # Assume that the wait fails. `catch_up` clears this flag once the model has been adopted.
+        self._has_waited_in_vain |= is_waiting
+        # No holder can be reached. If the holders have died, their records expire within `LIFE_S`. A peer without
+        # trained weights waits longer, in case they are alive but cannot be dialed at the moment.
+        if not choice.donors:
             self.fetcher.busy_donors = len(choice.holders)
             self._patience_s = BUSY_S * min(len(choice.holders), MAX_AWAITED) if self._needs_state else LIFE_S
             return None
         self._backoff = self._backoff_of(choice.group.summary)
-        # Without witnesses, a rejected mixture does not reveal who is at fault, so the donors are then tried singly.
+        # If a state from several donors is rejected, only witnesses can tell which donor is at fault. With too few
+        # holders for that, the donors are tried one at a time after a rejection.
         is_suspect = any(self._backoff.count(each.peer_id) for each in choice.holders)
         can_mix = len(choice.holders) > MIN_WITNESSES or not is_suspect
         try:
@@ -303,12 +320,16 @@ class StateSync:
             if may_move and (round := find_later_round(self._view(answers))):
                 logger.info("moving to round %d of the other peers, and keeping this peer's model", round)
                 self._move_to(round)
-        if is_waiting:  # One member could stall this peer, so its claim is followed up once this peer has partners.
+        # While training waits, a single member could stall this peer with false claims. Models with one holder are
+        # therefore tried last. If this peer has partners that contest such a claim, it is left to `poll`.
+        if is_waiting:
             lone = [each for each in challengers if each.group.sole_trainer and not is_contested(view, each.group)]
-            # A newcomer needs the less advanced of two such models in order to judge the other.
+            # A peer without trained weights starts with the one that claims the least work. It then has a trained model
+            # against which it can measure the bolder claims.
             lone = lone[::-1] if view.needs_state else lone
             challengers = [each for each in challengers if not each.group.sole_trainer] + lone
-            challengers = [each for each in challengers if each.cause is not Cause.DAMAGED]  # It is only a suspicion.
+            # Damage is only a suspicion until it has been measured, so it is no reason to stop training.
+            challengers = [each for each in challengers if each.cause is not Cause.DAMAGED]
         choice = self._choose(voters, challengers)
         self.has_met_swarm = choice is None and any(map(self._is_possible, answers))
         return choice
@@ -373,7 +394,9 @@ class StateSync:
                 donors.sort(key=lambda each: not self._members.is_auxiliary(each.peer_id))
                 donors.sort(key=lambda each: (backoff.count(each.peer_id), each.peer_id != self.fetcher.donor))
                 order = self._members.amendment.rollback
-                if order and self._needs_state and len(donors) <= MIN_WITNESSES:  # Nothing could check another donor.
+                # A loss cannot verify a rollback. Without enough witnesses either, prefer the organizer's peer as the
+                # only donor.
+                if order and self._needs_state and len(donors) <= MIN_WITNESSES:
                     donors = [each for each in donors if each.peer_id == order.donor] or donors
                 return _Choice(group, holders, donors)
         return None
@@ -382,10 +405,16 @@ class StateSync:
         return self._backoffs[model.generation, model.stage]
 
     def _reject(self, donors: Iterable[str], is_certain: bool = True) -> None:
+        """Record that the state of some donors was rejected.
+
+        If `is_certain` is False, it is unknown which of them is at fault, so they are ranked last instead of skipped.
+        """
         lag_s = self._run.exchange.max_lag * self._replica.status.round_s
         backoff_s = max(MIN_BACKOFF_S, 2 * lag_s, self._download_s / DOWNLOAD_SHARE)
         for donor in donors:
-            rest_s = LIFE_S if self._members.is_auxiliary(donor) else backoff_s  # It soon falls back to another model.
+            # An auxiliary peer is skipped only briefly, because it returns to its fallback once members reject its
+            # model.
+            rest_s = LIFE_S if self._members.is_auxiliary(donor) else backoff_s
             self._backoff.reject([donor], runtime.monotonic(), rest_s if is_certain else 0.0)
 
     def _set_rejected(self, holders: Iterable[str]) -> None:
@@ -420,13 +449,16 @@ class StateSync:
             with self._replacer.suspend_exchanges():
                 decision = await replica.queue.run(consider)
         finally:
-            # A cancelled job may still adopt what it has measured, so no later download may write to the same file.
+            # Always delete the file. If this task is cancelled, the training thread may still adopt the tensors that
+            # are mapped from it, so a later download must not write to the same file.
             await self.fetcher.delete()
         was_contested = group is not None and is_contested(view, group)
         if group is not None and decision.replaces:
             await self._follow_holders(group, measuring_s + 2 * replica.status.step_s)
         if group is not None and decision.replaces and was_contested:
-            self._reject(group.holders)  # With a copy of the swarm's model, it could repeat its claim at once.
+            # Back off although the model was adopted. A member can pass the measurement with a copy of the swarm's own
+            # model, and could otherwise cause one download after another by claiming more work each time.
+            self._reject(group.holders)
         elif not decision.replaces and decision.reason != "unmeasured":
             suspects = group.holders if group and candidate.is_confirmed else candidate.sources
             self._reject(suspects, is_certain=candidate.is_confirmed or len(suspects) == 1)

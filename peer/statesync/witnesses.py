@@ -37,7 +37,10 @@ MAX_BLOCKS = 128
 TIMEOUT_S = 10.0
 
 MAX_RATIO = 3.0
-"""How many times farther from the majority than its most central member a donor may be."""
+"""Maximum distance between a donor's sketch and that of a witness that supports it, as a multiple of the *radius*.
+
+The radius is the smallest distance from any one sketch within which a majority of all sketches lies.
+"""
 
 ROUNDING = 0.005
 """Upper bound on the quantization error of downloaded weights, relative to their norm."""

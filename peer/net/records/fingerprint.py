@@ -26,7 +26,10 @@ MAX_FROZEN_DISTANCE = 0.003
 """Largest `Fingerprint.frozen_distance` at which two models count as one. Rounding to bfloat16 causes about 0.002."""
 
 MIN_TRAINED = 1e-4
-"""Lower bound on the distance trained, relative to the norm of the weights. It keeps rounding errors from counting."""
+"""Lower bound on the denominator of `Fingerprint.distance`, relative to the norm of the weights.
+
+Without it, rounding errors would look like a large distance between two models that have hardly been trained.
+"""
 
 
 @dataclass(frozen=True)
@@ -44,7 +47,8 @@ class Fingerprint:
     def distance(self, other: Fingerprint, origin: Projection) -> float:
         """Return the L2 distance between the averaged tensors, relative to this model's distance from `origin`.
 
-        The norm of the weights would be the wrong yardstick, because fine-tuning may change them by only 1%.
+        `origin` is the projection of the initial weights. The distance is not divided by the norm of the weights,
+        because fine-tuning may change them by only 1%, so that entirely different results would look close.
         """
         apart = math.dist(self.weights, other.weights)
         trained = max(math.dist(self.weights, origin), MIN_TRAINED * math.hypot(*self.weights), 1 / MAX_VALUE)

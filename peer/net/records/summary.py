@@ -23,6 +23,8 @@ CLEAR_MARGIN = 0.10
 """Relative difference in loss above which one model is clearly worse than another."""
 
 CLOCK_TOLERANCE = 1.05
+"""Factor by which rounds may pass faster than their shortest duration allows, since clocks are not exact."""
+
 MAX_ROUND = 10**9
 
 MAX_REJECTED, ID_PREFIX = 4, 12
@@ -57,8 +59,10 @@ class StateSummary:
         has_succeeded: Whether the final weights have been confirmed, and are not degraded.
         fingerprint: The latest measurement of the model of a peer that is done.
         start_s: See `peer.replica.state.State`.
-        rejected: Some holders of a model that claims more work, but that the peer has declined to adopt.
-        recent_tokens: The work by which other copies of this model can differ from it, because gossip takes time.
+        rejected: Id prefixes of some peers whose model this peer has declined to adopt. Peers that cannot measure a
+            loss rely on this information.
+        recent_tokens: The work that the model has gained too recently to have reached all of its other holders. The
+            `tokens` of two copies of one model can differ by the sum of their `recent_tokens`.
     """
 
     round: int = 0

@@ -20,7 +20,7 @@ from peer.net.records.token_count import MAX_TOKENS
 from peer.net.wire import peer_pb2
 
 MAX_ENTRIES = 4096
-"""Number of peers in a counter. In a full one, a further peer counts its work in the entry of another."""
+"""Maximum number of entries in a counter. Once it is full, a new peer adds its work to the entry of another peer."""
 
 MAX_ROWS = 64
 """Upper bound on the number of slices in a message."""
@@ -85,7 +85,8 @@ class WorkCounter:
             slices: The slices that have been averaged.
             slice_count: Number of slices of the model.
             max_gain: Limit on the growth of `total`. Work that exceeds it is counted in a later exchange.
-            share: The fraction of the missing work that has arrived, if only a trace of the delta was applied.
+            share: The fraction of the missing work that is counted. It is below 1 if clipping or distrust has left only
+                a small part of the delta.
         """
         keys = np.union1d(self._keys, rows._keys)
         counts = self._expand(keys, slice_count)
@@ -136,7 +137,11 @@ class WorkCounter:
         return cls.from_wire(peer_pb2.WorkCounter.FromString(bytes.fromhex(text)))
 
     def _expand(self, keys: _Array, rows: int) -> _Array:
-        """Return a copy of the counts for a superset of the keys. If the slices differ, each has what all have had."""
+        """Return a copy of the counts with `rows` slices, for a superset of the keys.
+
+        If the counter has another number of slices, they cannot be matched. Each new slice then gets the minimum over
+        the old ones, which is the work that has certainly reached the whole model.
+        """
         counts = np.zeros((rows, len(keys)), np.int64)
         known = self._counts if rows == len(self._counts) else self._counts.min(axis=0)
         counts[:, keys.searchsorted(self._keys)] = known
