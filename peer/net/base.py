@@ -31,7 +31,11 @@ LONGEST_LIFE_S = 300.0
 """Maximum lifetime of a DHT value, in seconds. Values with a longer remaining lifetime are ignored."""
 
 STAGGER_S = 0.5
+"""Delay between two batches of probes in `find_responsive`, in seconds."""
+
 STRAGGLER_S = 1.0
+"""Time for which `find_responsive` waits for further results after the first success, in seconds."""
+
 REFUSAL_TIMEOUT_S = 15.0
 DIAL_S = 10.0
 """Timeout for connecting to a peer, in seconds.

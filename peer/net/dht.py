@@ -410,7 +410,8 @@ class Dht:
         """
         if self._node is None:
             return []
-        names, now_s = [f"{run_id}/{key}" for key in keys], self.now()
+        names = [f"{run_id}/{key}" for key in keys]
+        now_s = self.now()
         # Unless the read is thorough, it stops at the first replica that has a record with half of its lifetime left.
         found = await self._node.get(names, READ_TIMEOUT_S, math.inf if thorough else now_s + LIFE_S / 2)
         opened = [map(verified_record, entries.values()) for entries in found.values()]
@@ -459,7 +460,8 @@ class Dht:
 
     async def _watch(self, node: HivemindNode) -> None:
         """Restore lost connections until cancelled."""
-        pause_s, tries = self._retry_s, 0
+        pause_s = self._retry_s
+        tries = 0
         while True:
             for _ in range(math.ceil(pause_s / self._retry_s)):
                 await asyncio.sleep(self._retry_s)

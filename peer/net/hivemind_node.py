@@ -396,7 +396,8 @@ def limit_storage(storage: Any, max_values: int = MAX_STORED_VALUES, max_per_key
             return False
         if known is None:
             if count >= max_values and time.monotonic() > counted_s + RECOUNT_S:
-                count, counted_s = sum(len(each.value) for _, each in storage.items()), time.monotonic()
+                count = sum(len(each.value) for _, each in storage.items())
+                counted_s = time.monotonic()
             if count >= max_values or (held is not None and len(held.value) >= max_per_key):
                 return False
         stored = bool(store(key, subkey, value, end_s))

@@ -39,9 +39,10 @@ A peer keeps this much even if the household uploads all day, so that it remains
 """
 
 SLOWDOWN_AFTER_S, SLOWDOWN_S = 30.0, 8.0
-"""After the first time at the floor, a peer ignores it for the second time, like the slowdown of LEDBAT++.
+"""After `SLOWDOWN_AFTER_S` seconds at the floor, the rate may drop below the floor for `SLOWDOWN_S` seconds.
 
-If the queue then empties, it was the peer's own, and the connection has become slower than the floor.
+Like the slowdown of LEDBAT++, this tests who causes the queue. If the queue empties, this peer has caused it, which
+means that the connection has become slower than the floor. The capacity is then lowered.
 """
 
 TARGET_S = 0.01

@@ -35,8 +35,10 @@ The limit is sufficient for training because an exchange takes at least 0.1 s.
 """
 
 FIRST_MESSAGE_TIMEOUT_S = 15.0
+"""Time to wait for the first message of a stream, in seconds."""
+
 MAX_SILENT_STREAMS = 128
-"""Time to wait for the first message of a stream in seconds, and the number of streams that may be waiting for it."""
+"""Maximum number of incoming streams whose first message has not arrived yet."""
 
 REMEMBERED_PEERS = 1024
 
@@ -47,11 +49,14 @@ HOME_BITS_PER_S, SERVER_BITS_PER_S = 20e6, 800e6
 """The upload that is assumed for a volunteer's connection and for that of a public server, unless a limit is set."""
 
 OVERLOAD_ON, OVERLOAD_OFF = 2 / 3, 1 / 2
-LOAD_MEMORY_S = 300.0
-"""Fractions of its rate between which a relay changes to and from being overloaded, and the time constant of the mean.
+"""A relay becomes overloaded above `OVERLOAD_ON` of its rate limit, and recovers below `OVERLOAD_OFF` of it.
 
-Peers use only a share of the bandwidth that they measure, so a relay slows them down before it is fully used.
+Both are well below 1, because peers use only a share of the bandwidth that they measure. A relay therefore slows them
+down before it is fully used.
 """
+
+LOAD_MEMORY_S = 300.0
+"""Time constant of the moving average of a relay's traffic, in seconds."""
 
 BURST_BYTES = 64 << 10
 """Number of bytes that may be transferred in a burst. Allowing bursts avoids delaying small control messages."""
@@ -234,7 +239,8 @@ async def _wait(bucket: TokenBucket | None, size_bytes: int, closed: asyncio.Fut
     """
     if bucket is None:
         return not closed.done()
-    wait_s, passed = bucket.take(size_bytes, asyncio.get_running_loop().time()), False
+    wait_s = bucket.take(size_bytes, asyncio.get_running_loop().time())
+    passed = False
     try:
         if wait_s > 0.0:
             await asyncio.wait({closed}, timeout=wait_s)

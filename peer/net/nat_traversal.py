@@ -317,7 +317,8 @@ class NatTraversal:
         token = os.urandom(TOKEN_BYTES)
         if parse_peer(relay)[0] == parse_peer(self._transport.address())[0]:
             return await self._call_back(peer_id, token), "reversed"
-        own, keep = self._own_address(relay), False
+        own = self._own_address(relay)
+        keep = False
         connection = await self._open(relay, may_punch=not own and peer_id not in self._relay_only)
         # The relay accepts an address only if it has the host from which the call comes. Over a detour, that may be
         # another host, so the invited peer cannot be asked to dial this one.

@@ -135,7 +135,8 @@ class InternetNetwork:
         self, identity: Identity, home: Path, endpoint: Endpoint | None = None, limits: RateLimits | None = None
     ) -> None:
         endpoint = endpoint or Endpoint()
-        bootstraps, announce = endpoint.bootstraps, endpoint.announce
+        bootstraps = endpoint.bootstraps
+        announce = endpoint.announce
         self._identity = identity
         self.peer_id = identity.peer_id
         self._bootstraps = [parse_multiaddr(text) for text in bootstraps]
@@ -531,7 +532,8 @@ class InternetNetwork:
                 # overload, which alerts the organizer.
                 if self._relay.is_paused:
                     claims = Claims(up_bits_per_s=0.0, is_overloaded=self._is_public)
-                end_s, node = self.now() + RELAY_LIFE_S, self.bootstraps[0]
+                end_s = self.now() + RELAY_LIFE_S
+                node = self.bootstraps[0]
                 size = self._dht.swarm_size(RELAYS).size
                 record = Member(RELAYS, self.peer_id, self.addresses, 0, 0, end_s, claims, node=node, swarm_size=size)
                 await self._dht.publish(sign_record(replace(record, ticket=self._ticket), self._identity))

@@ -210,14 +210,15 @@ class ReachabilityMonitor:
         them reports a different host. This rule prevents a single faulty peer from causing an incorrect address to be
         announced.
         """
-        silence, answers = "no peer answered", list[Observation]()
+        last_error = "no peer answered"
+        answers = list[Observation]()
         requests = [asyncio.create_task(self._observe(observer, port)) for observer in observers]
         try:
             for request in asyncio.as_completed(requests):
                 try:
                     answer = await request
                 except Unreachable as error:
-                    silence = str(error)
+                    last_error = str(error)
                     continue
                 if not answer.refused and any(each.host == answer.host and not each.refused for each in answers):
                     return answer
@@ -229,7 +230,7 @@ class ReachabilityMonitor:
             return reached[0]
         if reached and len(reached) == len(answers):
             return Observation(reached[0].host, "other peers report different addresses")
-        return next((each for each in answers if each.refused), Observation("", silence))
+        return next((each for each in answers if each.refused), Observation("", last_error))
 
     async def _observe(self, observer: str, port: int) -> Observation:
         answer = await self._traversal.dial_back(observer, port)

@@ -71,7 +71,12 @@ talked to, although most of them are idle. A peer that cannot dial out also keep
 MAX_CALLS_PER_PEER = 128
 """Maximum number of concurrent calls per peer."""
 
-MAX_DIAL_BACKS, MAX_WAITING = 8, 256
+MAX_DIAL_BACKS = 8
+"""Maximum number of concurrent reachability checks."""
+
+MAX_WAITING = 256
+"""Maximum number of connections that are waiting for their second peer."""
+
 MAX_INVITATIONS_PER_PEER = 8
 """Maximum number of pending invitations per registered peer."""
 
@@ -263,7 +268,8 @@ class RelayServer:
 
         The relay dials only the IP address from which the request was received.
         """
-        public_key, seen = await self._caller(context), seen_address(context.peer())
+        public_key = await self._caller(context)
+        seen = seen_address(context.peer())
         if self._dialing.locked():
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many reachability checks are in progress")
         async with self._dialing:

@@ -13,8 +13,11 @@ from peer.net.records.member import Member
 from peer.net.records.summary import StateSummary
 from peer.replica.replica import Replica
 
-CHECK_S, CHECKS_PER_LOOKUP = 20.0, 15
-"""Interval at which the last records are compared with the models that are online, and how often they are reused."""
+CHECK_S = 20.0
+"""Interval at which the members' last records are compared with the models that are online, in seconds."""
+
+CHECKS_PER_LOOKUP = 15
+"""Number of checks after which the last records are looked up again."""
 
 
 def find_offline_model(records: Sequence[Member], online: Collection[StateSummary]) -> Member | None:

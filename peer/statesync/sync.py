@@ -59,8 +59,11 @@ DOWNLOAD_SHARE = 0.2
 SEARCHES, SEARCH_PAUSE_S = 10, 3.0
 """Maximum number of donor searches by a peer without initial weights, and the delay between searches in seconds."""
 
-BUSY_S, BUSY_ROUNDS, MAX_AWAITED = 600.0, 60, 6
-"""A peer waits this many seconds and at least this many rounds per busy donor, for up to this many donors."""
+BUSY_S, BUSY_ROUNDS = 600.0, 60
+"""For each busy donor, a peer waits for `BUSY_S` seconds or `BUSY_ROUNDS` rounds, whichever is longer."""
+
+MAX_AWAITED = 6
+"""Maximum number of busy donors that add to the waiting time."""
 
 OUTDATED = Decision(False, "outdated", "that model is no longer ahead")
 

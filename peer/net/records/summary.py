@@ -27,8 +27,11 @@ CLOCK_TOLERANCE = 1.05
 
 MAX_ROUND = 10**9
 
-MAX_REJECTED, ID_PREFIX = 4, 12
-"""Maximum number of peers in `StateSummary.rejected`, and the number of digits by which it names each."""
+MAX_REJECTED = 4
+"""Maximum number of peers in `StateSummary.rejected`."""
+
+ID_PREFIX = 12
+"""Number of leading characters of a peer id that `StateSummary.rejected` contains."""
 
 WeightsStatus = Literal["missing", "initial", "trained"]
 
