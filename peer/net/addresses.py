@@ -104,7 +104,7 @@ def parse_multiaddr(text: str) -> Multiaddr:
     """
     match text.strip().split("/"):
         case ["", kind, host, "tcp", port, "p2p" | "ipfs", key]:
-            if _host_matches_kind(kind, host) and _port(port) and _KEY.fullmatch(key):
+            if _host_matches_kind(kind, host) and _is_port(port) and _KEY.fullmatch(key):
                 return Multiaddr(kind, host, int(port), key)
     raise ConfigError(f"bootstrap address {text!r} is malformed or incomplete; expected format: {EXAMPLE_BOOTSTRAP}")
 
@@ -127,7 +127,7 @@ def parse_announce(text: str) -> tuple[str, int | None]:
         ConfigError: If the address is malformed or unspecified (0.0.0.0).
     """
     host, port = _split(text.strip())
-    if host is None or not (port is None or _port(port)):
+    if host is None or not (port is None or _is_port(port)):
         raise ConfigError(f"announced address {text!r} is malformed; use a form such as {EXAMPLE_ANNOUNCE}")
     if ip_version(host) is not None and ip_address(host).is_unspecified:
         raise ConfigError(f"peers cannot connect to {text!r}; use this machine's address, such as {EXAMPLE_ANNOUNCE}")
@@ -143,7 +143,7 @@ def parse_listen(text: str) -> tuple[str, int]:
         ConfigError: If the address is malformed.
     """
     host, port = (LOOPBACK, text.strip()) if text.strip().isdigit() else _split(text.strip())
-    if host is None or port is None or not (port == "0" or _port(port)):
+    if host is None or port is None or not (port == "0" or _is_port(port)):
         raise ConfigError(
             f"{text!r} is not a valid address; use a port such as 9464, or HOST:PORT such as 0.0.0.0:9464"
         )
@@ -157,7 +157,7 @@ def parse_address(text: str) -> tuple[str, int]:
         InvalidAddress: If the address is malformed.
     """
     host, port = _split(text)
-    if host is None or port is None or not _port(port):
+    if host is None or port is None or not _is_port(port):
         raise InvalidAddress(f"address {text[:80]!r} must have the form HOST:PORT")
     return host, int(port)
 
@@ -265,5 +265,5 @@ def _host_matches_kind(kind: str, host: str) -> bool:
     return kind in ("dns", "dns4", "dns6") and ip_version(host) is None and _is_host(host)
 
 
-def _port(text: str) -> bool:
+def _is_port(text: str) -> bool:
     return text.isascii() and text.isdigit() and len(text) <= 5 and 0 < int(text) <= MAX_PORT

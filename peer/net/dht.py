@@ -275,7 +275,7 @@ class Dht:
         self._is_member = is_member
         self._archive = RecordArchive(self._is_retained)
         # The contents of `ARCHIVE_FILE`, which is rewritten only if the archive differs from them.
-        self._saved: list[bytes] = []
+        self._saved_archive: list[bytes] = []
         self._archive_due_s: dict[str, float] = {}  # by run id
         self._home = home
         self._configured = [parse_multiaddr(text) for text in bootstraps]
@@ -292,7 +292,7 @@ class Dht:
         self._tasks: list[asyncio.Task[None]] = []
         self._sizes: defaultdict[str, SwarmSize] = defaultdict(SwarmSize)
         self._known: list[str] = []
-        self._record_nodes: list[str] = []
+        self._nodes_from_records: list[str] = []
         transport.dialer.list_bootstraps = lambda: [each.peer for each in self._bootstraps]
         transport.dialer.list_gateways = lambda: self.gateways
 
@@ -303,8 +303,8 @@ class Dht:
             return dht_key(signed, expires_s, self.now())
 
         with contextlib.suppress(OSError, DecodeError):
-            self._saved = list(CheckInResponse.FromString((self._home / ARCHIVE_FILE).read_bytes()).records)
-        for record in filter(None, map(verified_record, self._saved)):
+            self._saved_archive = list(CheckInResponse.FromString((self._home / ARCHIVE_FILE).read_bytes()).records)
+        for record in filter(None, map(verified_record, self._saved_archive)):
             self._archive.add(record)
         self._known = read_known(self._home / KNOWN_FILE)
         self._node = node = await HivemindNode.start(self._transport, value_key, self._clock, self._answer)
@@ -400,7 +400,7 @@ class Dht:
         # comes from a public node.
         nodes = [record.node for record in found if record.is_dialed and record.node]
         nodes = self._random.sample(nodes, min(MAX_KNOWN // 4, len(nodes)))
-        self._record_nodes = list(dict.fromkeys([*nodes, *self._record_nodes]))[: MAX_KNOWN // 2]
+        self._nodes_from_records = list(dict.fromkeys([*nodes, *self._nodes_from_records]))[: MAX_KNOWN // 2]
         return found
 
     async def _read(self, run_id: str, keys: Sequence[int], thorough: bool = False) -> list[list[Member]]:
@@ -455,7 +455,7 @@ class Dht:
 
     def _unconnected(self, node: HivemindNode) -> list[Multiaddr]:
         """Return the known nodes that are missing from the routing table."""
-        remembered = [parse_multiaddr(text) for text in dict.fromkeys([*self._record_nodes, *self._known])]
+        remembered = [parse_multiaddr(text) for text in dict.fromkeys([*self._nodes_from_records, *self._known])]
         return [address for address in remembered if address.key not in {node.key, *node.neighbors, *self._dismissed}]
 
     async def _watch(self, node: HivemindNode) -> None:
@@ -559,14 +559,14 @@ class Dht:
 
     async def _save_archive(self) -> None:
         self._archive.prune()
-        if (records := [each.signed for each in self._archive]) != self._saved:
+        if (records := [each.signed for each in self._archive]) != self._saved_archive:
             with contextlib.suppress(OSError):
                 data = CheckInResponse(records=records).SerializeToString()
                 await asyncio.to_thread(files.write_atomically, self._home / ARCHIVE_FILE, data)
-                self._saved = records
+                self._saved_archive = records
 
     def _save_known(self, node: HivemindNode) -> None:
-        known = list(dict.fromkeys([*node.neighbor_addresses, *self._record_nodes, *self._known]))[:MAX_KNOWN]
+        known = list(dict.fromkeys([*node.neighbor_addresses, *self._nodes_from_records, *self._known]))[:MAX_KNOWN]
         if known != self._known:
             self._known = known
             with contextlib.suppress(OSError):

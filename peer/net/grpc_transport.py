@@ -229,7 +229,7 @@ class OutboundStream(_GrpcStream):
     def __init__(
         self,
         channel: Any,
-        siblings: set[OutboundStream],
+        open_streams: set[OutboundStream],
         limits: RateLimits,
         keep: Callable[[Any], Awaitable[None]],
         is_local: bool,
@@ -238,10 +238,10 @@ class OutboundStream(_GrpcStream):
         super().__init__(call, limits, is_local)
         self.connection_id = id(channel)
         self._channel = channel
-        self._siblings = siblings
+        self._open_streams = open_streams
         self._keep = keep
         self._closing: asyncio.Task[None] | None = None
-        siblings.add(self)
+        open_streams.add(self)
 
     async def close(self) -> None:
         """Close the stream, waiting up to `LINGER_S` seconds for sent messages to be delivered."""
@@ -275,7 +275,7 @@ class OutboundStream(_GrpcStream):
     async def abort(self) -> None:
         """Close the stream and its connection immediately."""
         self._closed = True
-        self._siblings.discard(self)
+        self._open_streams.discard(self)
         self.fail(_CLOSED)
         if self._call is not None:
             self._call.cancel()

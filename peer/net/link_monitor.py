@@ -39,9 +39,9 @@ class LinkMonitor:
 
     def __init__(self, home: Path) -> None:
         self._file = home / FILE_NAME
-        self._first: Multiaddr | None = None
+        self._advertised: Multiaddr | None = None
         with suppress(OSError, ValueError, ConfigError):
-            self._first = parse_multiaddr(self._file.read_text())
+            self._advertised = parse_multiaddr(self._file.read_text())
         self._silent_checks = 0
         self._answered: set[Multiaddr] = set()
 
@@ -75,17 +75,17 @@ class LinkMonitor:
         A public address is compared only with a public one, because it is not known until another peer reports it.
         """
         best = max(shareable(own), key=scope_of)
-        if scope_of(best) is Scope.MACHINE or (self._first and scope_of(best) < scope_of(str(self._first))):
+        if scope_of(best) is Scope.MACHINE or (self._advertised and scope_of(best) < scope_of(str(self._advertised))):
             return None
         node = parse_multiaddr(best)
-        if self._first is None or scope_of(best) > scope_of(str(self._first)):
-            self._first = node
+        if self._advertised is None or scope_of(best) > scope_of(str(self._advertised)):
+            self._advertised = node
         with suppress(OSError):
             await asyncio.to_thread(write_atomically, self._file, best.encode(), lasting=False)
-        if self._first.transport in {parse_multiaddr(each).transport for each in own}:
+        if self._advertised.transport in {parse_multiaddr(each).transport for each in own}:
             return None
         return StaleLink(
-            f"this node has moved from {format_address(self._first.host, self._first.port)} to "
+            f"this node has moved from {format_address(self._advertised.host, self._advertised.port)} to "
             f"{format_address(node.host, node.port)}, so earlier join links lead nowhere; restart it, and share a new "
             f"link. {USE_A_NAME}"
         )

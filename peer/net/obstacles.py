@@ -29,7 +29,7 @@ class DialError(Unreachable):
         self.obstacle = obstacle
 
 
-_SIGNS = {
+_OBSTACLE_BY_PHRASE = {
     "certificate_verify_failed": Obstacle.OTHER_KEY,
     "connection refused": Obstacle.REFUSED,
     "network is unreachable": Obstacle.NO_ROUTE,
@@ -48,4 +48,6 @@ def recognize_obstacle(error: str) -> Obstacle:
 
     The text has to be matched, because gRPC has no separate status codes for these causes.
     """
-    return next((obstacle for sign, obstacle in _SIGNS.items() if sign in error.lower()), Obstacle.SILENCE)
+    return next(
+        (obstacle for phrase, obstacle in _OBSTACLE_BY_PHRASE.items() if phrase in error.lower()), Obstacle.SILENCE
+    )

@@ -103,8 +103,8 @@ class ReachabilityMonitor:
         self._traversal = traversal
         self._find_relays = find_relays
         self._announce = announce
-        self._obstacle = describe_loopback(listen)
-        self._port_mapping = port_mapping and not self._obstacle
+        self._listen_problem = describe_loopback(listen)
+        self._port_mapping = port_mapping and not self._listen_problem
         self._random = random.Random()
         self._gateway: Any = None
         self._mapped = False
@@ -191,15 +191,15 @@ class ReachabilityMonitor:
                 return Reachability("direct", "this peer accepts inbound connections"), [address]
         registered = await self._register(relays) if may_register else []
         if not registered:
-            detail = f"inbound connections fail ({self._obstacle or refused}), and no relay is available"
+            detail = f"inbound connections fail ({self._listen_problem or refused}), and no relay is available"
             return Reachability("none", detail), []
         key = self._transport.address().partition("@")[0]
         detail = (
             "a router or firewall blocks inbound connections, so other peers use hole punching or a relay. Forward TCP "
             f"port {self._transport.port} for direct connections"
         )
-        if self._obstacle:
-            detail = f"other peers use a relay, because {self._obstacle}"
+        if self._listen_problem:
+            detail = f"other peers use a relay, because {self._listen_problem}"
         addresses = [f"{key}@{location_of(relay)}/{relay.partition('@')[0]}" for relay in registered]
         return Reachability("relayed", detail), addresses
 

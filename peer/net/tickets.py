@@ -26,6 +26,6 @@ def make_ticket(secret: str, peer_id: str) -> bytes:
     return hmac.digest(bytes.fromhex(secret), b"peerloom ticket v1\0" + peer_id.encode(), "sha256")[:TICKET_BYTES]
 
 
-def has_ticket(secret: str, name: str, ticket: bytes) -> bool:
+def has_ticket(secret: str, peer_id: str, ticket: bytes) -> bool:
     """Return whether a ticket is valid for a peer id. Without a secret, everybody is admitted."""
-    return not secret or hmac.compare_digest(ticket, make_ticket(secret, name))
+    return not secret or hmac.compare_digest(ticket, make_ticket(secret, peer_id))

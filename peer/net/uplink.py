@@ -97,7 +97,7 @@ class PacedStream:
         self._used_window: Window | None = None
         self._acknowledged = Notifier()
         self._partner_lag_s = 0.0
-        self._has_blocks = False
+        self._carries_state = False
 
     @property
     def sent_bytes(self) -> int:
@@ -134,7 +134,7 @@ class PacedStream:
 
     async def send(self, message: Message, timeout_s: float) -> None:
         """Send a message, after waiting for its turn if it is a frame."""
-        self._has_blocks |= message.HasField("state_header")
+        self._carries_state |= message.HasField("state_header")
         uplink = self._uplink
         stamped = Message()
         stamped.CopyFrom(message)
@@ -181,7 +181,7 @@ class PacedStream:
         Fragments of a run's files count as 0, so that they never ask for a report. Their sender ends the call after the
         last one, and gRPC discards the unread messages of a call if a report is written after its end.
         """
-        return len(message.fragment.payload if self._has_blocks else message.frame.payload)
+        return len(message.fragment.payload if self._carries_state else message.frame.payload)
 
     async def _send_stamped(self, message: Message, timeout_s: float, has_echo: bool) -> None:
         async with self._sending:
@@ -218,7 +218,7 @@ class PacedStream:
             raise ProtocolError("malformed", "received an invalid timestamp")
         if message.HasField("echo"):
             self._report_delay(echo, now_s - echo.sent_s - (message.sent_s - echo.received_s))
-        self._has_blocks |= message.HasField("state_header")
+        self._carries_state |= message.HasField("state_header")
         self._frame_bytes += (payload_bytes := self._payload_bytes(message))
         # Keep the timestamps of the message with the lowest one-way delay, and note how much slower the latest one was.
         if self._echo is None or (late_s := now_s - message.sent_s - (self._echo.received_s - self._echo.sent_s)) <= 0:

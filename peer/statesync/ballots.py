@@ -54,7 +54,7 @@ class Ballots(NamedTuple):
 def read_ballots(members: MemberList, replica: Replica) -> list[Member]:
     """Return the records of the voters that are live, with their rounds brought up to the current time."""
     latest_s = members.now() + LIFE_S
-    return [_allow_for_age(each, max(0.0, latest_s - each.expires_s), replica) for each in members.live_voters]
+    return [_extrapolate_round(each, max(0.0, latest_s - each.expires_s), replica) for each in members.live_voters]
 
 
 async def collect_ballots(members: MemberList, replica: Replica) -> Ballots:
@@ -75,7 +75,7 @@ async def collect_ballots(members: MemberList, replica: Replica) -> Ballots:
     return Ballots(list((fresh | silent | {each.peer_id: each for each in answers}).values()), answers)
 
 
-def _allow_for_age(member: Member, seconds: float, replica: Replica) -> Member:
+def _extrapolate_round(member: Member, seconds: float, replica: Replica) -> Member:
     """Return a member with the round that it has probably reached in the `seconds` since its record was written.
 
     Its count of work is not extrapolated. Instead, `recent_tokens` is increased, which widens the range of counts that

@@ -96,7 +96,7 @@ class StateFetcher:
         self._home = home
         self._events = events
         self._file: StateFile | None = None
-        self._first = ""
+        self._preferred_donor = ""
         self._timeouts = 0
         self.busy_donors = 0
         self.downloaded: float | None = None
@@ -105,7 +105,7 @@ class StateFetcher:
     @property
     def donor(self) -> str | None:
         """The id of the preferred donor of the last attempt, if the partial download has any of its blocks."""
-        return self._first if self._file and self._first in self._file.donors else None
+        return self._preferred_donor if self._file and self._preferred_donor in self._file.donors else None
 
     async def delete(self) -> None:
         """Delete the partial or complete download, including one that an earlier process has left."""
@@ -170,7 +170,7 @@ class StateFetcher:
     ) -> tuple[State, Member, frozenset[str]] | None:
         """Return the first fields of a `Candidate`, or remove at least one donor that has failed from `remaining`."""
         first = remaining[0]
-        self._first = first.peer_id
+        self._preferred_donor = first.peer_id
         began_s = runtime.monotonic()
         file = await self._open(first, layout)
         if file.sources and not file.is_complete:
@@ -211,7 +211,7 @@ class StateFetcher:
     async def _complete(self, download: Download, remaining: list[Member], count: int) -> bool:
         """Download from `count` donors at a time, and return whether the file has been completed."""
         waiting = iter(list(remaining))
-        workers = [asyncio.create_task(self._work(download, waiting, remaining)) for _ in range(count)]
+        workers = [asyncio.create_task(self._try_donors(download, waiting, remaining)) for _ in range(count)]
         try:
             for worker in asyncio.as_completed(workers):
                 if await worker:
@@ -221,7 +221,7 @@ class StateFetcher:
             await cancel_tasks(workers)
             self.downloaded = None
 
-    async def _work(self, download: Download, waiting: Iterator[Member], remaining: list[Member]) -> bool:
+    async def _try_donors(self, download: Download, waiting: Iterator[Member], remaining: list[Member]) -> bool:
         """Use one waiting donor after another, and return whether the file has been completed."""
         file = download.file
         for donor in waiting:

@@ -107,7 +107,7 @@ def find_challengers(view: SwarmView) -> list[Challenger]:
     challengers = []
     for group in groups:
         cause = _find_cause(view, group)
-        if cause and (margin := _find_margin(view, group, cause, _is_in_time(view, group, groups))) is not None:
+        if cause and (margin := _find_margin(view, group, cause, _had_enough_time(view, group, groups))) is not None:
             challengers.append(Challenger(group, cause, margin))
     return sorted(challengers, key=lambda each: each.group.summary.tokens, reverse=True)
 
@@ -124,7 +124,7 @@ def _find_cause(view: SwarmView, group: Group) -> Cause | None:
     is_same_model = view.can_average(own, theirs)
     if theirs.is_final and (is_same_model or view.progress(own) >= 1):
         return Cause.FINAL
-    needs_download = not is_same_model or _is_out_of_reach(view, group)
+    needs_download = not is_same_model or _only_auxiliaries_are_ahead(view, group)
     # If the counts are equal, the lower hash of the initial weights wins, so that all peers make the same choice.
     wins_tie = theirs.tokens == own.tokens and theirs.init_hash < own.init_hash
     if needs_download and (theirs.tokens > own.tokens or wins_tie):
@@ -138,21 +138,21 @@ def _find_cause(view: SwarmView, group: Group) -> Cause | None:
     return Cause.DAMAGED if looks_damaged and view.can_measure and view.is_majority(group.holders) else None
 
 
-def _find_margin(view: SwarmView, group: Group, cause: Cause, is_in_time: bool) -> float | None:
+def _find_margin(view: SwarmView, group: Group, cause: Cause, had_enough_time: bool) -> float | None:
     """Return by how much a group's loss may exceed this peer's, or None if no loss would make its claim credible."""
     if cause is Cause.DAMAGED:
         return -CLEAR_MARGIN
-    if not (is_in_time or view.is_majority(group.holders)):
+    if not (had_enough_time or view.is_majority(group.holders)):
         return None
-    if group.sole_trainer and view.generation and not is_in_time:
+    if group.sole_trainer and view.generation and not had_enough_time:
         # A member could present the model from before the rollback, which has been trained for longer and would pass
         # any measurement. Only the lack of time exposes such a claim.
         return None
-    if is_contested(view, group) and (_count_lead(view, group) < 0 or _is_unverifiable(view, group)):
+    if is_contested(view, group) and (_rounds_ahead(view, group) < 0 or _is_unverifiable(view, group)):
         return None
     # A lack of time is suspicious only in a run with an organizer. Without one, the run has no signed start, and
     # another peer may really have begun to train earlier than this one.
-    is_doubtful = (_is_leap(view, group) and not view.run.non_iid) or (view.run.has_organizer and not is_in_time)
+    is_doubtful = (_is_leap(view, group) and not view.run.non_iid) or (view.run.has_organizer and not had_enough_time)
     if group.sole_trainer and is_doubtful:
         return -NOISE_MARGIN
     if is_contested(view, group):
@@ -187,10 +187,10 @@ def _is_unverifiable(view: SwarmView, group: Group) -> bool:
     """
     own_work = sum(map(view.counter.work_of, {view.peer_id, *view.partners}))
     is_faster = sum(map(view.counter.work_of, group.holders)) > own_work
-    return not (view.can_measure or _count_lead(view, group) > 0 or is_faster)
+    return not (view.can_measure or _rounds_ahead(view, group) > 0 or is_faster)
 
 
-def _is_out_of_reach(view: SwarmView, group: Group) -> bool:
+def _only_auxiliaries_are_ahead(view: SwarmView, group: Group) -> bool:
     """Return whether this peer trains alone, and lacks more than a round of work that only auxiliary peers hold.
 
     An auxiliary peer has a negligible weight when it averages with the only member. That work would therefore not
@@ -201,7 +201,7 @@ def _is_out_of_reach(view: SwarmView, group: Group) -> bool:
     return is_behind and not (view.partners or own.is_done or view.find_trainers(group.holders))
 
 
-def _is_in_time(view: SwarmView, group: Group, groups: Sequence[Group]) -> bool:
+def _had_enough_time(view: SwarmView, group: Group, groups: Sequence[Group]) -> bool:
     """Return whether there has been time for a group's round and count since the training of this model began."""
     known = view.own
     # A peer without trained weights has no history of its own, so it takes the start from the largest group.
@@ -218,7 +218,7 @@ def _is_leap(view: SwarmView, group: Group) -> bool:
     return view.progress(group.summary) - view.progress(view.own) > MAX_LEAP and not view.own.is_done
 
 
-def _count_lead(view: SwarmView, group: Group) -> int:
+def _rounds_ahead(view: SwarmView, group: Group) -> int:
     """Return by how many rounds a group is ahead (negative if behind), or 0 if it is close enough for averaging."""
     lead = group.summary.round - view.own.round
     return lead if abs(lead) > view.run.limits.max_lag else 0
@@ -292,7 +292,7 @@ def find_later_round(view: SwarmView) -> int | None:
         return None
     for group in (groups := find_groups(view)):
         theirs = group.summary
-        is_later = _count_lead(view, group) > 0 and _is_in_time(view, group, groups) and not theirs.is_final
+        is_later = _rounds_ahead(view, group) > 0 and _had_enough_time(view, group, groups) and not theirs.is_final
         would_average = view.can_average(replace(own, round=theirs.round), theirs) and not _is_leap(view, group)
         # Early in a run, any two counts are close enough for averaging. However, averaging with a model that has less
         # than half of the work would only make this one worse.

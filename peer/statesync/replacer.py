@@ -295,7 +295,7 @@ class StateReplacer:
             if not decision.replaces:
                 return decision
             if losses is not None:
-                self._check_anchor(state, with_margin(losses.donor, CLEAR_MARGIN), cancelled)
+                self._drop_harmful_momentum(state, with_margin(losses.donor, CLEAR_MARGIN), cancelled)
             self._adopt(state, challenger.group)
         except OutOfMemory as error:
             return Decision(False, "unmeasured", str(error))
@@ -305,7 +305,7 @@ class StateReplacer:
             reference = max(losses.own, losses.untrained)
             self._lowest_loss = min(self._lowest_loss, reference)
             self._conceded = max(0.0, losses.conceded + losses.donor - reference)
-        return self._report_loss(view, decision, state.counter.count_missing(own), losses)
+        return self._report_cost(view, decision, state.counter.count_missing(own), losses)
 
     def _find_max_tokens(self, group: Group) -> float:
         """Return the highest count that a downloaded state may carry.
@@ -378,7 +378,7 @@ class StateReplacer:
         if stays_done and not self.replica.clock.is_done:
             self.replica.end_loop()
 
-    def _report_loss(self, before: SwarmView, decision: Decision, lost_tokens: int, losses: Losses | None) -> Decision:
+    def _report_cost(self, before: SwarmView, decision: Decision, lost_tokens: int, losses: Losses | None) -> Decision:
         """Add to a decision what the replacement has cost, and raise an alarm if that is more than recent work."""
         is_worse = losses is not None and losses.donor > with_margin(max(losses.own, losses.untrained), NOISE_MARGIN)
         costs = [f"lacks {lost_tokens:,} {before.run.unit} of the old one"] if lost_tokens else []
@@ -394,7 +394,7 @@ class StateReplacer:
             self._is_alarm_on = False
         return decision._replace(detail=f"{decision.detail}. The new {cost}") if costs else decision
 
-    def _check_anchor(self, state: State, max_loss: float, cancelled: Callable[[], bool]) -> None:
+    def _drop_harmful_momentum(self, state: State, max_loss: float, cancelled: Callable[[], bool]) -> None:
         """Discard a donor's outer momentum if following it for one local update raises the loss above `max_loss`."""
         ahead = temporary_copy(_Extrapolation(state), self._validator.folder)
         if (loss := self._validator.measure_privately(ahead, cancelled)) is None or loss > max_loss:

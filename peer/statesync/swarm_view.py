@@ -136,11 +136,11 @@ def find_groups(view: SwarmView) -> list[Group]:
     """
     members = _find_members(view)
     if (final := _find_final_group(view, members)) is None:
-        return _divide(view, members)
+        return _group_by_model(view, members)
     distance = median_low(view.own.distance(members[each], view.origin) for each in final.holders)
     if distance <= MAX_DISTANCE and not view.needs_state:
         return []
-    return [final, *_divide(view, {name: each for name, each in members.items() if name not in final.holders})]
+    return [final, *_group_by_model(view, {name: each for name, each in members.items() if name not in final.holders})]
 
 
 def _find_members(view: SwarmView) -> dict[str, StateSummary]:
@@ -181,7 +181,7 @@ def _find_final_group(view: SwarmView, members: Mapping[str, StateSummary]) -> G
     return _form_group(view, vote.holders, Stage.FINAL) if vote.is_majority else None
 
 
-def _divide(view: SwarmView, members: Mapping[str, StateSummary]) -> list[Group]:
+def _group_by_model(view: SwarmView, members: Mapping[str, StateSummary]) -> list[Group]:
     """Divide members into groups that hold one model each, starting with the largest."""
     remaining = dict(sorted(members.items()))
 

@@ -105,10 +105,10 @@ class StateSync:
         self._backoffs = defaultdict[tuple[int, Stage], Backoff](Backoff)
         self._backoff = Backoff()  # that of the latest download
         # Spaces out the calls to members that hold another model, if their records do not show which side is ahead.
-        self._inquiries = Backoff()
+        self._ask_backoff = Backoff()
         self._last_seen: dict[str, StateSummary] = {}
         self._download_s = 0.0
-        self._patience_s = 0.0  # how long the donors of the last attempt are worth waiting for
+        self._max_wait_s = 0.0  # how long the donors of the last attempt are worth waiting for
         # Whether training has stopped for a download that was not adopted. Further downloads then run during training.
         self._has_waited_in_vain = False
         self._has_warned_of_progress = False
@@ -174,7 +174,7 @@ class StateSync:
         busy_since_s = None
         while (candidate := await self.fetch(is_waiting=True)) is None:
             busy_since_s = busy_since_s or runtime.monotonic()
-            if runtime.monotonic() - busy_since_s >= self._patience_s:
+            if runtime.monotonic() - busy_since_s >= self._max_wait_s:
                 break
             logger.info("%s cannot serve this peer yet; retrying shortly", counted(self.fetcher.busy_donors, "donor"))
             # Add jitter so that waiting peers do not all retry at the same time.
@@ -199,7 +199,7 @@ class StateSync:
             self._has_waited_in_vain = False
             if not find_unverifiable(view):
                 self._set_rejected(())
-        choice = self._choose(records, challengers) or await self._inquire(view)
+        choice = self._choose(records, challengers) or await self._ask_if_undecided(view)
         if choice is None or not choice.donors:
             self._backoff.reset_pause()
             if records:
@@ -220,7 +220,7 @@ class StateSync:
             pause_s = backoff.take_pause() * self._random.uniform(1, 1.5)
             backoff.next_s = max(backoff.next_s, runtime.monotonic() + pause_s)
 
-    async def _inquire(self, view: SwarmView) -> _Choice | None:
+    async def _ask_if_undecided(self, view: SwarmView) -> _Choice | None:
         """Ask the members for their current summaries from time to time, if another model may be ahead of this one.
 
         Records can be too old to show that. Each side compares its present count with the other side's last record, so
@@ -231,11 +231,11 @@ class StateSync:
         min_tokens = view.own.tokens - 2 * self._members.record_age_s * (clock.work_per_s + clock.others_per_s)
         apart = [each for each in view.others.values() if not view.can_average(view.own, each)]
         if not (any(each.tokens >= min_tokens for each in apart) or find_later_round(view)):
-            self._inquiries.reset_pause()
+            self._ask_backoff.reset_pause()
             return None
-        if runtime.monotonic() < self._inquiries.next_s:
+        if runtime.monotonic() < self._ask_backoff.next_s:
             return None
-        self._inquiries.next_s = runtime.monotonic() + self._inquiries.take_pause() * self._random.uniform(1, 1.5)
+        self._ask_backoff.next_s = runtime.monotonic() + self._ask_backoff.take_pause() * self._random.uniform(1, 1.5)
         return await self._ask(is_waiting=False)
 
     async def check_rejections(self) -> None:
@@ -274,7 +274,7 @@ class StateSync:
         Raises:
             ConfigError: If the download cannot be stored, and training waits for it because it has no other weights.
         """
-        self._patience_s = 0.0
+        self._max_wait_s = 0.0
         self.fetcher.busy_donors = 0
         if (choice := await self._ask(is_waiting)) is None:
             return None
@@ -284,7 +284,7 @@ class StateSync:
         # trained weights waits longer, in case they are alive but cannot be dialed at the moment.
         if not choice.donors:
             self.fetcher.busy_donors = len(choice.holders)
-            self._patience_s = BUSY_S * min(len(choice.holders), MAX_AWAITED) if self._needs_state else LIFE_S
+            self._max_wait_s = BUSY_S * min(len(choice.holders), MAX_AWAITED) if self._needs_state else LIFE_S
             return None
         self._backoff = self._backoff_of(choice.group.summary)
         # If a state from several donors is rejected, only witnesses can tell which donor is at fault. With too few
@@ -300,7 +300,7 @@ class StateSync:
             await self.fetcher.delete()  # This peer's own checkpoints are more important.
             return None
         busy_s = max(BUSY_S, BUSY_ROUNDS * (self._run.round_seconds or 0.0))
-        self._patience_s = busy_s * min(self.fetcher.busy_donors, MAX_AWAITED)
+        self._max_wait_s = busy_s * min(self.fetcher.busy_donors, MAX_AWAITED)
         if candidate is not None:
             self._download_s = candidate.seconds
             if not is_waiting:  # A download before training has not used any training time.
