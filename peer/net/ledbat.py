@@ -504,7 +504,7 @@ class RateController:
         """Multiply the estimate by exp(`exponent`), within the user's limit and `MAX_LEAD`.
 
         `confirmed` holds the partners' confirmed rates in ascending order. With three or more partners, the second
-        highest is used, so that no single partner can raise the rate.
+        highest is used, so that no single partner can lift this limit.
         """
         ceiling = min(self._max_bits_per_s, MAX_LEAD * confirmed[-2 if len(confirmed) > 2 else -1])
         estimate = min(max(ceiling, self._estimate), self._estimate * math.exp(exponent))

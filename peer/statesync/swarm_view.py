@@ -175,7 +175,7 @@ def _find_final_group(view: SwarmView, members: Mapping[str, StateSummary]) -> G
     asked = {name: each for name, each in members.items() if is_final(each) or name in trainers}
     ballots = {name: each if is_final(each) else None for name, each in asked.items()}
     if view.own.is_final:
-        # Add a vote against for this peer, so that it does not give up its own final model in a tie.
+        # This peer votes against the others, so that it does not give up its own final model in a tie.
         ballots[""] = None
     vote = find_majority(ballots, lambda one, other: one.distance(other, view.origin) <= MAX_DISTANCE)
     return _form_group(view, vote.holders, Stage.FINAL) if vote.is_majority else None

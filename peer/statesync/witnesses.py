@@ -39,7 +39,8 @@ TIMEOUT_S = 10.0
 MAX_RATIO = 3.0
 """Maximum distance between a donor's sketch and that of a witness that supports it, as a multiple of the *radius*.
 
-The radius is the smallest distance from any one sketch within which a majority of all sketches lies.
+The radius is the smallest distance from any one sketch within which a majority of all sketches lies. The limit also
+includes some slack for rounding and for recent training (see `find_supporters`).
 """
 
 ROUNDING = 0.005
