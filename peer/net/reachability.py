@@ -103,8 +103,8 @@ class ReachabilityMonitor:
         self._traversal = traversal
         self._find_relays = find_relays
         self._announce = announce
-        self._obstacle = describe_loopback(listen)
-        self._port_mapping = port_mapping and not self._obstacle
+        self._listen_problem = describe_loopback(listen)
+        self._port_mapping = port_mapping and not self._listen_problem
         self._random = random.Random()
         self._gateway: Any = None
         self._mapped = False
@@ -136,7 +136,8 @@ class ReachabilityMonitor:
 
     async def _wait(self, seconds: float, hosts: dict[int, str]) -> None:
         """Wait until the next measurement is due or the network changes."""
-        due_s = runtime.uptime() + seconds  # A port mapping also expires during a suspend.
+        # Use a clock that keeps running during a suspend, because the lease of a port mapping also keeps running.
+        due_s = runtime.uptime() + seconds
         while runtime.uptime() < due_s:
             if await wait_for_event(self._relay_lost, TICK_S) or await asyncio.to_thread(local_hosts) != hosts:
                 return
@@ -149,7 +150,7 @@ class ReachabilityMonitor:
         usable = [[each for each in relays if _version_of(each) == version] for version in hosts]
         self.has_observers = bool(relays)
         found: list[tuple[Reachability, list[str]]] = []
-        # Without a route of its own, this machine may still reach them through a gateway.
+        # If this machine shares no IP version with any relay, try them all, because a gateway may still reach them.
         for group in filter(None, usable if any(usable) else [relays]):
             # A relay serves both IP versions with one registration, and a second one would replace the first.
             may_register = self.may_register and all(each.route != "relayed" for each, _ in found)
@@ -160,9 +161,11 @@ class ReachabilityMonitor:
         self._traversal.own_addresses = tuple(address for address in self.addresses if "/" not in address)
 
     async def _drop_vanished(self, relays: Sequence[str]) -> Sequence[str]:
-        """Return the first relays that accept connections, since a record outlives its relay."""
+        """Return the relays that answer or have registered this peer. Records may name relays that have left."""
         alive = await find_responsive(relays, self._traversal.can_reach, CANDIDATES)
-        if self.addresses and not alive:  # A saturated uplink must not cost this peer its verified addresses.
+        # If no relay answers, the cause may be this peer's own saturated uplink. Keep all of them in that case, so that
+        # the peer does not give up its verified addresses without another check.
+        if self.addresses and not alive:
             return relays
         return [each for each in relays if each in alive or each in self._registered]
 
@@ -188,15 +191,15 @@ class ReachabilityMonitor:
                 return Reachability("direct", "this peer accepts inbound connections"), [address]
         registered = await self._register(relays) if may_register else []
         if not registered:
-            detail = f"inbound connections fail ({self._obstacle or refused}), and no relay is available"
+            detail = f"inbound connections fail ({self._listen_problem or refused}), and no relay is available"
             return Reachability("none", detail), []
         key = self._transport.address().partition("@")[0]
         detail = (
             "a router or firewall blocks inbound connections, so other peers use hole punching or a relay. Forward TCP "
             f"port {self._transport.port} for direct connections"
         )
-        if self._obstacle:
-            detail = f"other peers use a relay, because {self._obstacle}"
+        if self._listen_problem:
+            detail = f"other peers use a relay, because {self._listen_problem}"
         addresses = [f"{key}@{location_of(relay)}/{relay.partition('@')[0]}" for relay in registered]
         return Reachability("relayed", detail), addresses
 
@@ -207,14 +210,15 @@ class ReachabilityMonitor:
         them reports a different host. This rule prevents a single faulty peer from causing an incorrect address to be
         announced.
         """
-        silence, answers = "no peer answered", list[Observation]()
+        last_error = "no peer answered"
+        answers = list[Observation]()
         requests = [asyncio.create_task(self._observe(observer, port)) for observer in observers]
         try:
             for request in asyncio.as_completed(requests):
                 try:
                     answer = await request
                 except Unreachable as error:
-                    silence = str(error)
+                    last_error = str(error)
                     continue
                 if not answer.refused and any(each.host == answer.host and not each.refused for each in answers):
                     return answer
@@ -226,7 +230,7 @@ class ReachabilityMonitor:
             return reached[0]
         if reached and len(reached) == len(answers):
             return Observation(reached[0].host, "other peers report different addresses")
-        return next((each for each in answers if each.refused), Observation("", silence))
+        return next((each for each in answers if each.refused), Observation("", last_error))
 
     async def _observe(self, observer: str, port: int) -> Observation:
         answer = await self._traversal.dial_back(observer, port)
