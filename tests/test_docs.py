@@ -144,9 +144,9 @@ def test_every_algorithm_and_graph_of_the_simulator_is_documented() -> None:
 
 def test_documented_outer_constants_match_the_code() -> None:
     constants = {row[0].strip("`"): row[2] for row in rows("lab.md", "Algorithms")}
-    for name, momentum in (("diloco", "γ"), ("noloco", "μ")):
+    for name in ("gasloc", "diloco", "diloco-4bit"):
         outer = asdict(SYNCHRONOUS[name])
-        assert constants[name] == f"η {outer['lr']:g}, {momentum} {outer['momentum']:g}"
+        assert constants[name] == f"η {outer['lr']:g}, γ {outer['momentum']:g}"
 
 
 def test_documented_links_file_and_grid_can_be_parsed(tmp_path: Path) -> None:

@@ -61,21 +61,14 @@ class SynchronousConfig:
     Attributes:
         lr: Outer learning rate η.
         momentum: Outer momentum γ.
-        density: Fraction of the values that SparseLoCo sends.
-        error_decay: Factor β by which SparseLoCo multiplies the unsent updates in each round.
-        per_sender: Whether SparseLoCo divides each value by the number of peers that sent it, rather than by the number
-            of all peers.
-        overlap: Whether DiLoCo and SparseLoCo train while they communicate. The updates are not delayed by this, so the
-            result is an upper bound for methods such as Streaming DiLoCo.
+        overlap: Whether DiLoCo trains while it communicates. The updates are not delayed by this, so the result is an
+            upper bound for methods such as Streaming DiLoCo.
     """
 
     __pydantic_config__ = toml.CHECKED
 
     lr: Annotated[float, Field(ge=1e-6, le=100)] = 1.0
     momentum: Annotated[float, Field(ge=0, le=0.9999)] = 0.0
-    density: Annotated[float, Field(gt=0, le=1)] = 1 / 32
-    error_decay: Annotated[float, Field(ge=0, le=1)] = 0.95
-    per_sender: bool = False
     overlap: bool = False
 
 
@@ -83,9 +76,7 @@ SYNCHRONOUS = {
     "gasloc": SynchronousConfig(lr=0.8, momentum=0.7),
     "diloco": SynchronousConfig(lr=0.7, momentum=0.9),
     "diloco-4bit": SynchronousConfig(lr=0.7, momentum=0.9),
-    "sparseloco": SynchronousConfig(),
     "dadam": SynchronousConfig(),
-    "noloco": SynchronousConfig(lr=0.7, momentum=0.5),
     "ddp": SynchronousConfig(),
 }
 """Published settings of each synchronous algorithm. For data-parallel training, the outer step is the identity."""

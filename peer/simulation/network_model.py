@@ -144,13 +144,6 @@ class Links:
         sending_s = size_bytes * max(1 / min(rates), 2 * (len(members) - 1) / sum(rates))
         return 2 * self._max_latency_s(members) + sending_s
 
-    def allgather_s(self, members: Sequence[int], size_bytes: float) -> float:
-        """Return the time in which each of the `members` sends `size_bytes` to all others."""
-        if len(members) < 2:
-            return 0.0
-        rate = min(map(self._duplex_bytes_per_s, members))
-        return self._max_latency_s(members) + (len(members) - 1) * size_bytes / rate
-
     def parameter_server_s(self, members: Sequence[int], up_bytes: float, down_bytes: float) -> float:
         """Return the time in which `members` stream their updates to the auxiliary peers, and receive the mean."""
         links = [self.peers[each] for each in members]

@@ -1,4 +1,4 @@
-"""Synchronous methods: GASLoC (as published), DiLoCo, SparseLoCo, local DAdam, NoLoCo, and data-parallel training.
+"""Synchronous methods: GASLoC (as published), DiLoCo, local DAdam, and data-parallel training.
 
 At the end of a round, each peer i computes an update g_i from the peers j in its neighborhood, which includes peer i
 itself. It then takes a step of SGD with Nesterov momentum from x_i, using −g_i as the gradient. Here, x denotes the
@@ -6,13 +6,9 @@ weights at the start of the round, and y denotes the weights after the inner ste
 
     GASLoC       g_i = mean(y_j) − x_i                       arXiv 2606.11081, algorithm 1
     DiLoCo       the same, over all peers                    optionally with 4 bits per value
-    NoLoCo       the same, in pairs                          with classical momentum; Kolehmainen et al. 2025
     DAdam        g_i = mean(x_j) − x_i + (y_i − x_i)         decentralized Adam; no momentum by default
-    SparseLoCo   g_i = mean(s_j), over all peers             arXiv 2508.15706; no momentum by default
-                 e_j ← β e_j + (y_j − x_j) ;   s_j = compress(e_j) ;   e_j ← e_j − s_j
 
-NoLoCo and SparseLoCo are implemented from descriptions of the methods. Methods that average over all peers use the
-auxiliary peers of the links, if there are any, as parameter servers.
+Methods that average over all peers use the auxiliary peers of the links, if there are any, as parameter servers.
 """
 
 from __future__ import annotations
@@ -29,7 +25,7 @@ from torch.nn.utils import parameters_to_vector
 
 from peer.replica.replica import Replica
 from peer.replica.state import size_of
-from peer.simulation.compressed_updates import all_reduce_4bit, sparsify_2bit
+from peer.simulation.compressed_updates import all_reduce_4bit
 from peer.simulation.config import SYNCHRONOUS, Graph, SynchronousConfig
 from peer.simulation.network_model import allreduce_bytes
 from peer.simulation.virtual_peers import VirtualPeer, World
@@ -43,15 +39,13 @@ class OuterOptimizer:
 
     Attributes:
         start: The weights at the start of the round.
-        error: The part of the peer's local updates that SparseLoCo has not sent yet.
     """
 
-    def __init__(self, peer: VirtualPeer, replica: Replica, config: SynchronousConfig, nesterov: bool) -> None:
+    def __init__(self, peer: VirtualPeer, replica: Replica, config: SynchronousConfig) -> None:
         self._peer = peer
         self._replica = replica
         self.start = self.weights()
-        self.error = self.start.new_zeros(())
-        nesterov = nesterov and config.momentum > 0
+        nesterov = config.momentum > 0
         self._sgd = torch.optim.SGD([self.start], config.lr, config.momentum, nesterov=nesterov, maximize=True)
 
     @torch.no_grad()
@@ -73,7 +67,7 @@ class OuterOptimizer:
         replica.clock.next_round()
 
     def catch_up(self, donor: OuterOptimizer) -> None:
-        """Download the donor's weights and optimizer state, and discard this peer's unsent updates."""
+        """Download the donor's weights and optimizer state."""
         source = donor._replica
         # All peers of synchronous LoRDO share one basis, so its state is copied with the weights.
         inner = source.inner_state
@@ -81,7 +75,6 @@ class OuterOptimizer:
         self._replica.catch_up(replace(source.state, inner=low_rank))
         donor._peer.sent_bytes += 2 * size_of(source.state.weights) + sum(map(size_of, low_rank.values()))
         self.start.copy_(donor.start)
-        self.error = self.start.new_zeros(())
         self._sgd.load_state_dict(deepcopy(donor._sgd.state_dict()))
 
     def _split(self, vector: Tensor) -> dict[Tensor, Tensor]:
@@ -95,8 +88,8 @@ class Synchronous:
     """Runs the rounds of all peers in lockstep.
 
     With GASLoC and DAdam, a slow peer takes fewer inner steps so that it has time to send its weights before the round
-    ends. DiLoCo and SparseLoCo do the same if the length of a round is given in seconds, which then include the
-    communication. Otherwise, all peers take the same number of steps and wait for the slowest peer.
+    ends. DiLoCo does the same if the length of a round is given in seconds, which then include the communication.
+    Otherwise, all peers take the same number of steps and wait for the slowest peer.
 
     The only cost of churn that the simulator models is the traffic generated when joining peers download the state,
     which takes no time. In practice, an all-reduce must also be repeated if a peer leaves during it.
@@ -109,17 +102,15 @@ class Synchronous:
         self._world = world
         self._algorithm = world.experiment.algorithm
         self._config = world.experiment.outer or SYNCHRONOUS[self._algorithm]
-        self._graph = world.experiment.graph if self._algorithm in ("gasloc", "dadam", "noloco") else "complete"
-        self._sent_models = 2 if self._algorithm == "noloco" else 1
+        self._graph = world.experiment.graph if self._algorithm in ("gasloc", "dadam") else "complete"
         self.replicas = {index: world.build_replica(peer) for index, peer in enumerate(world.peers)}
         self._outer = [
-            OuterOptimizer(world.peers[index], replica, self._config, self._algorithm != "noloco")
-            for index, replica in self.replicas.items()
+            OuterOptimizer(world.peers[index], replica, self._config) for index, replica in self.replicas.items()
         ]
         self._joined = set(world.present)
         self._is_reduced = self._graph == "complete" and self._algorithm not in ("dadam", "ddp")
         self._round_s = world.experiment.run.round_seconds
-        self._message_bytes = message_bytes(self._algorithm, self._config, self._outer[0].start)
+        self._message_bytes = message_bytes(self._algorithm, self._outer[0].start)
         self._unspent_s = dict.fromkeys(self.replicas, 0.0)
 
     def simulate_round(self, number: int) -> float | None:
@@ -178,7 +169,7 @@ class Synchronous:
         if self._is_reduced and self._round_s:
             training_s = self._training_s(list(near))
             return {peer: self._fit_steps(peer, training_s) for peer in near}
-        if self._algorithm not in ("gasloc", "dadam") or self._graph == "complete":
+        if self._graph == "complete":
             return dict.fromkeys(near, steps)
         sending_s = {peer: self._sending_s(peer, group) for peer, group in near.items()}
         round_s = world.round_s + sorted(sending_s.values())[len(near) // 2]
@@ -206,11 +197,8 @@ class Synchronous:
         durations_s = (self._training_s(peers), self._collective_s(peers))
         world.now_s += max(durations_s) if self._config.overlap else sum(durations_s)
         self._count_collective(peers)
-        outers = [self._outer[peer] for peer in peers]
-        updates = torch.stack([outer.weights() - outer.start for outer in outers])
-        if self._algorithm == "sparseloco":
-            mean = sparseloco_update(self._config, outers, updates)
-        elif self._algorithm == "diloco-4bit":
+        updates = torch.stack([self._outer[peer].weights() - self._outer[peer].start for peer in peers])
+        if self._algorithm == "diloco-4bit":
             mean, _ = all_reduce_4bit(updates, has_server=bool(world.links.auxiliaries))
         else:
             mean = updates.mean(0)
@@ -238,11 +226,11 @@ class Synchronous:
             return
         world.now_s += max(training_s[peer] + self._sending_s(peer, group) for peer, group in near.items())
         for peer, group in near.items():
-            world.peers[peer].sent_bytes += (len(group) - 1) * self._sent_models * world.model_bytes
+            world.peers[peer].sent_bytes += (len(group) - 1) * world.model_bytes
 
     def _sending_s(self, peer: int, group: Neighborhood) -> float:
         """Return the time in seconds that a peer needs to send its weights to each of its neighbors sequentially."""
-        size = self._sent_models * self._world.model_bytes
+        size = self._world.model_bytes
         return sum(self._world.links.transfer_s(peer, other, size) for other in group if other != peer)
 
     def _collective_s(self, peers: Sequence[int]) -> float:
@@ -250,46 +238,21 @@ class Synchronous:
         links = self._world.links
         if links.auxiliaries:
             return links.parameter_server_s(peers, self._message_bytes, self._world.model_bytes / 2)
-        if self._algorithm == "sparseloco":
-            return links.allgather_s(peers, self._message_bytes)
         return links.allreduce_s(peers, self._message_bytes)
 
     def _count_collective(self, peers: Sequence[int]) -> None:
         """Add the mean upload of one collective to each peer's traffic."""
         if self._world.links.auxiliaries:
             size_bytes = self._message_bytes
-        elif self._algorithm == "sparseloco":
-            size_bytes = (len(peers) - 1) * self._message_bytes
         else:
             size_bytes = allreduce_bytes(len(peers), self._message_bytes)
         for peer in peers:
             self._world.peers[peer].sent_bytes += size_bytes
 
 
-def message_bytes(algorithm: str, config: SynchronousConfig, update: Tensor) -> float:
+def message_bytes(algorithm: str, update: Tensor) -> float:
     """Return the size of a flat update as the algorithm sends it. It does not depend on the values."""
-    if algorithm == "sparseloco":
-        return sparsify_2bit(update[None], config.density)[1]
     return all_reduce_4bit(update[None])[1] if algorithm == "diloco-4bit" else update.nbytes
-
-
-def sparseloco_update(config: SynchronousConfig, outers: Sequence[OuterOptimizer], updates: Tensor) -> Tensor:
-    """Compress the peers' local updates with error feedback, and average the results.
-
-    Args:
-        config: The density and the decay of the error.
-        outers: The peers' outer optimizers, whose errors are replaced.
-        updates: Local updates of shape (peers, parameters).
-
-    Returns:
-        The mean update.
-    """
-    unsent = torch.stack([config.error_decay * each.error + own for each, own in zip(outers, updates, strict=True)])
-    sent, _ = sparsify_2bit(unsent, config.density)
-    for outer, error in zip(outers, unsent - sent, strict=True):
-        outer.error = error
-    senders = sent.count_nonzero(0).clamp(min=1) if config.per_sender else len(outers)
-    return sent.sum(0) / senders
 
 
 def _average_gradients(peers: Sequence[VirtualPeer]) -> None:

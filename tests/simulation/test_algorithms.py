@@ -1,4 +1,4 @@
-"""`Synchronous` against torch's SGD, NoLoCo's equation, plain training and closed forms."""
+"""`Synchronous` against torch's SGD, plain training and closed forms."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import pytest
 import torch
 
 from peer.replica.state import Tensors
-from peer.simulation.compressed_updates import sparsify_2bit
 from peer.simulation.config import Graph, SynchronousConfig
 from peer.simulation.network_model import Change, Link, Links
 from peer.simulation.synchronous import Synchronous, neighborhoods
@@ -145,30 +144,6 @@ def test_neighborhoods_are_symmetric_and_resampled_every_round_unless_fixed(peer
         )
 
 
-def test_noloco_follows_its_published_equation() -> None:
-    experiment = make_experiment("noloco", peers=2)
-    world = make_world(experiment)
-    noloco, trainers = Synchronous(world), [PlainPeer(experiment, shard) for shard in range(2)]
-    momenta = [{name: torch.zeros_like(w) for name, w in trainer.state.weights.items()} for trainer in trainers]
-    for number in range(3):
-        starts = [copied(trainer.state.weights) for trainer in trainers]
-        train(trainers)
-        for_all = {}
-        for name in momenta[0]:
-            phi = torch.stack([start[name] for start in starts])
-            delta = torch.stack([trainer.state.weights[name].detach() for trainer in trainers]) - phi
-            for_all[name] = (phi, delta.mean(0))
-        for peer, trainer in enumerate(trainers):
-            following = {}
-            for name, (phi, delta) in for_all.items():
-                momenta[peer][name] = 0.5 * momenta[peer][name] + 0.7 * delta + 0.7 * (phi.mean(0) - phi[peer])
-                following[name] = phi[peer] + momenta[peer][name]
-            begin_round_at(trainer, following)
-        noloco.simulate_round(number)
-        for peer, trainer in enumerate(trainers):
-            assert_close(weights(world)[peer], trainer.state.weights)
-
-
 def test_4_bit_diloco_stays_close_to_diloco_with_an_eighth_of_its_traffic() -> None:
     exact, quantized = make_world(make_experiment("diloco")), make_world(make_experiment("diloco-4bit"))
     start = flat(weights(exact)[0])
@@ -179,35 +154,8 @@ def test_4_bit_diloco_stays_close_to_diloco_with_an_eighth_of_its_traffic() -> N
     assert quantized.peers[0].sent_bytes == pytest.approx(exact.peers[0].sent_bytes * 4.125 / 32, rel=1e-3)
 
 
-@pytest.mark.parametrize("per_sender", [False, True])
-def test_sparseloco_follows_its_published_equation(per_sender: bool) -> None:
-    config = SynchronousConfig(lr=0.8, density=0.1, error_decay=0.5, per_sender=per_sender)
-    draw = torch.Generator().manual_seed(0)
-    world = make_world(make_experiment("sparseloco", outer=config), Links((Link(1.0, 1.0),) * PEERS))
-    sparseloco, point = Synchronous(world), flat(weights(world)[0])
-    errors = torch.zeros(PEERS, len(point))
-    for number in range(3):
-        # With a learning rate of 0, the local update is whatever is added to the weights during the round.
-        ends = point + 0.01 * torch.randn(errors.shape, generator=draw)
-        for peer, replica, end in zip(world.peers, sparseloco.replicas.values(), ends, strict=True):
-            torch.nn.utils.vector_to_parameters(end.clone(), peer.parameters.values())
-            for group in replica.optimizer.param_groups:
-                group["lr"] = 0.0
-        errors = 0.5 * errors + (ends - point)
-        sent, size_bytes = sparsify_2bit(errors, 0.1)
-        errors -= sent
-        expected = point + 0.8 * sent.sum(0) / ((sent != 0).sum(0).clamp(min=1) if per_sender else PEERS)
-        sparseloco.simulate_round(number)
-        for found in weights(world):
-            torch.testing.assert_close(flat(found), expected)
-        point = flat(weights(world)[0])
-    assert world.peers[0].sent_bytes == 3 * (PEERS - 1) * size_bytes
-    assert world.now_s == pytest.approx(3 * (STEPS + (PEERS - 1) * 8 * size_bytes / 1e6))
-
-
-@pytest.mark.parametrize("algorithm", ["diloco", "sparseloco"])
-def test_a_peer_that_rejoins_a_synchronous_run_takes_the_same_outer_steps_as_the_others(algorithm: str) -> None:
-    world = make_world(make_experiment(algorithm), changes=(Change(1, 1, False), Change(5, 1, True)))
+def test_a_peer_that_rejoins_a_synchronous_run_takes_the_same_outer_steps_as_the_others() -> None:
+    world = make_world(make_experiment("diloco"), changes=(Change(1, 1, False), Change(5, 1, True)))
     synchronous = Synchronous(world)
     for number in range(4):
         synchronous.simulate_round(number)

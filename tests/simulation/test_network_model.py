@@ -65,12 +65,11 @@ def test_transfer_time_is_both_latencies_plus_size_over_the_slower_rate() -> Non
 def test_equal_peers_send_2_n_minus_1_parts_of_one_nth_each(n: int) -> None:
     links = Links((Link(20, 100, 0.01),) * n)
     assert links.allreduce_s(range(n), 100 * MB) == pytest.approx(2 * 0.02 + 2 * (n - 1) * 800 / n / 20)
-    assert links.allgather_s(range(n), 100 * MB) == pytest.approx(0.02 + (n - 1) * 800 / 20)
 
 
 def test_single_peer_all_reduce_is_free() -> None:
     links = Links((Link(1, 1, 1),))
-    assert links.allreduce_s([0], 100 * MB) == links.allgather_s([0], 100 * MB) == 0
+    assert links.allreduce_s([0], 100 * MB) == 0
     assert allreduce_bytes(1, 100 * MB) == 0
 
 

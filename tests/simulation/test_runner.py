@@ -14,7 +14,7 @@ import torch
 from peer.lm.data.token_files import Corpus
 from peer.lm.training.evaluation import measure_losses
 from peer.simulation import results
-from peer.simulation.config import ALGORITHMS, Experiment, Grid, SynchronousConfig, experiment
+from peer.simulation.config import ALGORITHMS, Experiment, Grid, experiment
 from peer.simulation.results import Outcome, Point, Result
 from peer.simulation.runner import Job, Simulation, forecast, plan
 from tests.simulation.simulate_command import TEXT
@@ -37,8 +37,7 @@ def outcome_of(experiment: Experiment) -> Outcome:
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_every_algorithm_trains(algorithm: str) -> None:
-    outer = SynchronousConfig(density=0.5) if algorithm == "sparseloco" else None
-    experiment = make_experiment(algorithm, exchanges=2, outer=outer)
+    experiment = make_experiment(algorithm, exchanges=2)
     run = replace(experiment.run, rounds=6, inner=replace(experiment.run.inner, lr=1e-2))
     corpus = Corpus(np.tile(np.arange(16, dtype=np.uint16), 900), CORPUS.train[:100])
     with Simulation(replace(experiment, run=run), [corpus], CPU) as simulation:
