@@ -32,7 +32,6 @@ import torch
 from peer import __version__
 from peer.errors import ConfigError, PeerError, Refusal
 from peer.events import Alarm, Amended, Pause, Resume, Round, Start, Stop, TaskInfo
-from peer.membership.duplicates import watch_for_duplicates
 from peer.membership.member_list import MemberList
 from peer.membership.shards import choose_shard, resolve_conflict
 from peer.net.addresses import location_of
@@ -173,9 +172,8 @@ class Node:
             if self._parts.ending.verdict.is_one_model and not self.config.serve:
                 return True
             self._announce_start(how)
-            async with background(self._watch_for_duplicates()):
-                while not await self._take_part():
-                    await self._resume()
+            while not await self._take_part():
+                await self._resume()
         return True
 
     async def _connect(self) -> None:
@@ -475,10 +473,6 @@ class Node:
 
     async def _follow_amendments(self) -> None:
         await self.members.amendments.follow(self.members.network, lambda: self.members.live, self._apply_amendment)
-
-    async def _watch_for_duplicates(self) -> None:
-        if is_organizer(self.home, self.run) and not self._access.is_invitation_only:
-            await watch_for_duplicates(self.members, self.run.definition_id)
 
     async def _follow_swarm(self) -> None:
         """After each change, resolve conflicts over data shards and check whether other peers have a better state."""

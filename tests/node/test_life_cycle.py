@@ -217,7 +217,6 @@ async def test_stop_while_the_network_is_busy(
 TASKS = (
     "Node._watch",
     "Node._follow_amendments",
-    "Node._watch_for_duplicates",
     "Node._follow_swarm",
     "MemberList.run",
     "StateServer.run",

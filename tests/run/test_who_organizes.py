@@ -1,4 +1,4 @@
-"""Whoever defines a run is its organizer, and two people who define the same run are told that they train apart."""
+"""Whoever defines a run is its organizer, and peers that name an existing run share it."""
 
 from __future__ import annotations
 
@@ -10,10 +10,9 @@ import peer
 from peer.lm.manifest import Manifest
 from peer.net.join_link import JoinLink
 from peer.net.memory_network import MemoryHub, MemoryNetwork
-from peer.run.organizer import create_run, is_organizer
+from peer.run.organizer import is_organizer
 from peer.system.home import Home
 from tests.lm.join_command import start
-from tests.support.memory_swarm import MemorySwarm, tiny_run
 
 NODE = "/ip4/127.0.0.1/tcp/7700/p2p/12D3KooWD3eckifWpRn9wQpMG9R9hX3sD158z7EqHWmweQAJU5SA"
 DRAFT = 'model = "gpt-nano"\nrounds = 50\n'
@@ -71,16 +70,3 @@ def test_a_script_organizes_its_run_unless_it_declines(organize: bool) -> None:
     run = open_run("ann")
     assert open_run("ann").run_id == run.run_id
     assert is_organizer(Home("ann"), run) == (open_run("ben").run_id != run.run_id) == organize
-
-
-@pytest.mark.virtual
-async def test_the_second_organizer_of_a_definition_is_told_about_the_first(tmp_path: Path) -> None:
-    swarm = MemorySwarm(tmp_path, tiny_run(rounds=100))
-    first = create_run(swarm.run, tmp_path / "ann")
-    await swarm.join("ann", first, rounds=1)
-    await swarm.join("volunteer", first, rounds=1)
-    await swarm.join("other", create_run(tiny_run(rounds=101), tmp_path / "other"), rounds=1)
-    assert not any("separate run" in message for message in swarm.messages)
-    await swarm.join("ben", create_run(swarm.run, tmp_path / "ben"), rounds=1)
-    (warning,) = (message for message in swarm.messages if "separate run" in message)
-    assert "peer ann " in warning and "join link" in warning
