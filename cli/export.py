@@ -228,6 +228,6 @@ def _settings(flags: dict[str, Any]) -> tuple[Config, Home | None]:
         if home and not home.path.is_dir():
             raise click.UsageError(f"Home '{home.path}' does not exist; use a peer's home, or omit --home.")
         return Config.of({"model": "", "link": flags["link"], "bootstrap": flags["bootstrap"]}), home
-    home = (home or Home(HOME)).or_demo()
+    home = home or Home(HOME)
     home.check_trained(", or export from a join link")
     return Config.load({"home": str(home.path), "bootstrap": flags["bootstrap"]}), home

@@ -37,7 +37,7 @@ def status_command(home: str | None, as_json: bool, checkpoints: bool) -> None:
     if checkpoints:
         _list_checkpoints(_used_home(home))
         return
-    owner = Home(home or HOME).or_demo()
+    owner = Home(home or HOME)
     if home is None and owner.holder() is None and Home(BOOTSTRAP_HOME).read_address():
         owner = Home(BOOTSTRAP_HOME)
     found = read_status(owner)
@@ -97,7 +97,7 @@ def web_command(link: str | None, home: str | None, host: str, port: int | None)
     if link:
         serve_run(JoinLink.parse(link), host, port)
     else:
-        serve_home(Home(home or HOME).or_demo(), host, port)
+        serve_home(Home(home or HOME), host, port)
 
 
 def _list_checkpoints(owner: Home) -> None:
@@ -137,7 +137,7 @@ def _used_home(path: str | None) -> Home:
     Raises:
         ConfigError: If no peer has ever been started with this home directory.
     """
-    home = Home(path or HOME).or_demo()
+    home = Home(path or HOME)
     if not home.is_running:  # A new peer may still be downloading its run.
         home.check_trained()
     return home

@@ -45,7 +45,7 @@ def command(home: str | None) -> None:
     This command only reads files in the peer's home folder, so it also works for a stopped peer. Press q or Ctrl-C to
     quit without stopping the peer. If the output is not a terminal, the view is printed once.
     """
-    folder = Home(home or HOME).or_demo()
+    folder = Home(home or HOME)
     reader = HomeReader(folder)
 
     def view() -> Group:

@@ -182,21 +182,6 @@ class Home:
         """Message text that explains how to start the peer that uses this home folder."""
         return "start your training script" if self.is_library else f"start it with: peer join{self.option}"
 
-    def demo(self, run_id: str) -> Home:
-        """Return the home folder of the demo that is started if a new run's dataset is unreachable."""
-        return Home(self.path / f"demo-{run_id[:8]}")
-
-    def or_demo(self) -> Home:
-        """Fall back to a demo's home folder if this folder does not contain a run yet.
-
-        Returns:
-            The home folder of the most recently started demo, or `self` if this folder contains a run or has no demo.
-        """
-        with suppress(OSError):
-            if not self.manifest.exists() and (locks := list(self.path.glob("demo-????????/lock"))):
-                return Home(max(locks, key=os.path.getmtime).parent)
-        return self
-
     def amendment(self, run_id: str) -> Path:
         """Return the path of a run's amendment. An organizer's home folder can store amendments for several runs."""
         return self.path / f"amendment-{run_id}"

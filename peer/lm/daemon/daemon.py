@@ -16,7 +16,7 @@ from peer import Optimizer
 from peer.distributed.job import Job
 from peer.events import EventRecord, Stop
 from peer.lm.daemon.config import Config
-from peer.lm.daemon.demo import fall_back_to_demo
+from peer.lm.daemon.hub_wait import wait_for_datasets
 from peer.lm.daemon.plan import ProgressReporter, report_plan
 from peer.lm.daemon.setup import set_up_meter, set_up_training
 from peer.lm.daemon.startup import open_run
@@ -208,8 +208,8 @@ def main(config: Config, on_event: Callable[[EventRecord], None], options: Mappi
         limits = DownloadLimits(config, Home(config.home))
         with huggingface.client.metered(config.rate_limits.throttle_download), hub_download.limited(limits):
             with preparing(Home(config.home)):
-                chosen = fall_back_to_demo(config, options or {})
-            return _run_daemon(chosen, on_event, options if chosen is config else None, job)
+                wait_for_datasets(config)
+            return _run_daemon(config, on_event, options, job)
 
 
 def _run_daemon(

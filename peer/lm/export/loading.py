@@ -21,6 +21,7 @@ from peer.monitoring.status import fold
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.run.amendment_store import AmendmentStore
 from peer.system import event_log
+from peer.system.files import expand_user
 from peer.system.home import RUN_FILE, Home
 
 logger = logging.getLogger(__name__)
@@ -58,7 +59,7 @@ def load_model(path: Path, checkpoint_name: str | None = None, base: Path | None
     Raises:
         PeerError: If the model is missing or invalid.
     """
-    path = Home(hub.local_folder(path)).or_demo().path
+    path = expand_user(hub.local_folder(path))
     is_adapter = adapter_files.is_adapter(path)
     # Use os.path.exists, because Path.exists raises an error if the folder is not accessible.
     has_config = os.path.exists(path / CONFIG_FILE)

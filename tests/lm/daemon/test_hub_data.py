@@ -1,4 +1,4 @@
-"""Presets stream their data from a server with FineWeb-Edu's layout, and fall back to a demo without it."""
+"""Presets stream their data from a server with FineWeb-Edu's layout, and wait while it cannot be reached."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pytest
 from pyarrow import parquet
 
 from peer.errors import ConfigError
-from peer.lm.daemon import demo
+from peer.lm.daemon import hub_wait
 from peer.lm.daemon.config import Config
 from peer.lm.daemon.run_data import select_data
 from peer.lm.daemon.startup import open_run
@@ -31,8 +31,7 @@ from peer.net.limits import BURST_BYTES, RateLimits
 from peer.system.home import Home
 from tests.lm.fake_huggingface_hub import COMMIT, FakeHub
 from tests.lm.text_samples import TOKENIZER, open_documents
-from tests.support.messages import collect_messages
-from tests.support.process_swarm import Processes, run_peer
+from tests.support.process_swarm import Processes
 
 FINEWEB = "HuggingFaceFW/fineweb-edu"
 RUN = Manifest.preset("gpt-125m")
@@ -72,7 +71,8 @@ def start(folder: Path, **flags: Any) -> tuple[Config, Manifest]:
     """Run the startup of a new `peer join` process, until it creates the daemon."""
     huggingface.client = huggingface.HubClient()
     Home(folder).create()
-    config = demo.fall_back_to_demo(Config.load({"home": str(folder), **flags}), {})
+    config = Config.load({"home": str(folder), **flags})
+    hub_wait.wait_for_datasets(config)
     with open_run(config, Home(config.home), {}, lambda: True) as run:
         return config, run
 
@@ -96,10 +96,7 @@ def test_every_preset_but_the_smallest_pins_a_dataset_commit() -> None:
 
 
 @pytest.mark.realtime
-def test_long_rate_limit_is_waited_out_instead_of_starting_a_demo(
-    hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(demo, "HUB_TIMEOUT_S", 5.0)
+def test_long_rate_limit_is_waited_out(hub: FakeHub, tmp_path: Path) -> None:
     hub.limited, hub.limit_headers = {1}, {"RateLimit": '"resolvers";r=0;t=6'}
     assert start(tmp_path / "home", model="gpt-125m")[1].name == "gpt-125m"
 
@@ -156,39 +153,27 @@ def test_an_update_of_the_dataset_changes_neither_a_preset_nor_an_existing_run(h
         assert start(tmp_path / "ann", model="gpt-125m")[1].run_id == preset.run_id
 
 
-@pytest.mark.parametrize("mode", ["hanging", "portal", "no-cdn", "gated"])
-def test_a_demo_is_a_separate_run_and_does_not_block_the_real_one(hub: FakeHub, tmp_path: Path, mode: str) -> None:
-    home, messages = Home(tmp_path / "ann"), collect_messages()
-    hub.set_mode(mode)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(demo, "HUB_TIMEOUT_S", 0.1)
-        config, short = start(home.path, model="gpt-125m")
-    assert (short.data.corpus, short.config, short.rounds) == (("moby-dick",), RUN.config, demo.ROUNDS)
-    assert home.or_demo().path == config.home and any("DEMO" in each for each in messages)
-    hub.set_mode("up")
-    config, real = start(home.path, model="gpt-125m")
-    assert real.data.corpus == RUN.data.corpus and real.run_id != short.run_id
-    assert home.or_demo().path == config.home == home.path
-
-
-def test_mistyped_dataset_is_an_error_and_starts_no_demo(hub: FakeHub, tmp_path: Path) -> None:
+def test_a_mistyped_dataset_is_an_error(hub: FakeHub, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="check its name"):
         start(tmp_path / "ann", data=("hf:no/such",))
 
 
-def test_a_peer_of_a_shared_run_waits_for_the_hub(
-    hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_gated_dataset_is_an_error(hub: FakeHub, tmp_path: Path) -> None:
+    hub.set_mode("gated")
+    with pytest.raises(ConfigError, match="hf auth login"):
+        start(tmp_path / "ann", model="gpt-125m")
+
+
+@pytest.mark.parametrize("mode", ["failing", "portal", "no-cdn"])
+def test_a_new_peer_waits_for_the_hub(hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
     class RestoreHub(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            monkeypatch.setattr(demo, "HUB_TIMEOUT_S", 60)
             hub.set_mode("up")
 
-    monkeypatch.setattr(demo, "HUB_TIMEOUT_S", 0.1)
-    hub.set_mode("failing")
+    monkeypatch.setattr(hub_wait, "RETRY_S", 0.0)
+    hub.set_mode(mode)
     logging.getLogger("peer").addHandler(RestoreHub(logging.WARNING))
-    (tmp_path / "run.toml").write_text(RUN.to_toml())
-    assert start(tmp_path / "ann", run=str(tmp_path / "run.toml"))[1].run_id == RUN.run_id
+    assert start(tmp_path / "ann", model="gpt-125m")[1].run_id == RUN.run_id
     assert hub.mode == "up"
 
 
@@ -211,12 +196,4 @@ def test_default_join_command_streams_fineweb_edu(hub: FakeHub, default_home: Ho
     processes.until(lambda: traffic.exists() and json.loads(traffic.read_text())["bytes"] > 10e6)
     processes.kill("ann")
     assert Manifest.load(default_home.manifest).data.corpus == RUN.data.corpus
-    assert hub.requests["api"] == 1 and "DEMO" not in processes.log("ann")
-
-
-@pytest.mark.realtime
-def test_without_the_hub_a_demo_is_trained_and_exported(default_home: Home, tmp_path: Path) -> None:
-    assert "DEMO" in run_peer("join", "--model", "gpt-10m", "--rounds", "1").stdout
-    assert "demo-gpt-10m" in run_peer("status").stdout
-    run_peer("export", tmp_path / "out")
-    assert Manifest.load(tmp_path / "out/run.toml").name == "demo-gpt-10m" and not default_home.manifest.exists()
+    assert hub.requests["api"] == 1

@@ -1,0 +1,42 @@
+"""Waits until a new run's datasets can be reached on the Hugging Face Hub."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from peer.lm.daemon.config import Config
+from peer.lm.daemon.startup import requested_run
+from peer.lm.data import huggingface, source
+from peer.lm.data.formats import SourceUnavailable
+from peer.system.home import Home
+from peer.system.progress import log_progress
+
+RETRY_S = 3.0
+
+logger = logging.getLogger(__name__)
+
+
+def wait_for_datasets(config: Config) -> None:
+    """Return once the datasets of a new run are reachable, so that a service can start before the network is up.
+
+    Raises:
+        ConfigError: If the options are invalid, or the Hub denies access to a dataset.
+    """
+    if config.link is not None or config.lora or Home(config.home).manifest.exists():
+        return
+    sources = source.parse(config.data or requested_run(config).data.corpus)
+    for dataset in (each.dataset for each in sources if each.dataset):
+        logger.info("looking up %s on the Hugging Face Hub", dataset.name)
+        while True:
+            try:
+                huggingface.hub_files(dataset)
+                break
+            except SourceUnavailable as error:
+                log_progress(
+                    "download",
+                    f"waiting for dataset {dataset.name}, which cannot be reached ({error}); check the connection, or "
+                    f"restart with local text: --data FILE, or --data {source.BUILT_IN} for a trial",
+                    logging.WARNING,
+                )
+            time.sleep(RETRY_S)
