@@ -19,7 +19,6 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
 from multiprocessing import get_context
 from pathlib import Path
-from statistics import median
 from typing import Any, TypeVar
 from unittest.mock import patch
 
@@ -147,12 +146,6 @@ def alternate(first: Callable[[], T], second: Callable[[], T], times: int) -> li
         else:
             pairs.append((first(), second()))
     return pairs
-
-
-def ratio_with_spread(pairs: Sequence[tuple[float, float]]) -> dict[str, float]:
-    """Return the median, minimum and maximum ratio of second to first over all pairs."""
-    ratios = [second / first for first, second in pairs]
-    return {"ratio": median(ratios), "lowest_ratio": min(ratios), "highest_ratio": max(ratios)}
 
 
 # ------------------------------------------------------------------ worker processes

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -10,11 +11,10 @@ from typing import Any
 
 import pytest
 
-from benchmarks import soak
-from benchmarks.harness import Report, alternate, ratio_with_spread
+from benchmarks.harness import Report, alternate
 from peer.simulation.config import Grid
 from peer.simulation.network_model import Links
-from tests.support import browser, fork_server
+from tests.support import fork_server
 from tests.support.markdown import rows
 from tests.support.process_swarm import DEADLINE_S
 from tests.wan.nat_topology import missing_requirement
@@ -26,8 +26,7 @@ COMMANDS = sorted({path.stem for path in (ROOT / "benchmarks").glob("*.py")} - T
 
 def run(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, str(ROOT / "benchmarks" / f"{name}.py"), *arguments]
-    # The first measures resident memory, which a fork shares with its parent. The second unpickles from `__main__`.
-    if name in ("state", "simulator"):
+    if name == "state":  # It measures resident memory, which a fork shares with its parent.
         return subprocess.run(command, cwd="/", capture_output=True, text=True, check=False)
     return fork_server.run(command, 2 * DEADLINE_S, cwd=Path("/"))
 
@@ -48,25 +47,10 @@ def test_two_variants_run_in_alternating_order() -> None:
 
     pairs = alternate(lambda: record("a", 2.0), lambda: record("b", 1.0), 3)
     assert order == ["a", "b", "b", "a", "a", "b"]
-    assert ratio_with_spread(pairs) == {"ratio": 0.5, "lowest_ratio": 0.5, "highest_ratio": 0.5}
+    assert pairs == [(2.0, 1.0)] * 3
 
 
-@pytest.mark.parametrize(
-    ("values", "growth"),
-    [
-        ([100.0 + 0.5 * number for number in range(80)], 20.0),  # a leak, over half of the run
-        ([100.0] * 50 + [130.0] * 30, 30.0),  # a single leak that is never released
-        ([min(100.0, 10.0 * number) for number in range(80)], 0.0),  # a warm-up
-        ([500.0 if number % 5 == 4 else 100.0 for number in range(80)], 0.0),  # temporary buffers
-    ],
-)
-def test_the_soak_tells_leaks_from_warm_up_and_spikes(values: list[float], growth: float) -> None:
-    assert soak.measure_growth(values)[1] == growth
-
-
-@pytest.mark.parametrize(
-    "name", ["speedup", "grids/home_swarm", "grids/nodes", "grids/projection", "grids/published", "grids/speed"]
-)
+@pytest.mark.parametrize("name", ["speedup", "grids/home_swarm", "grids/nodes", "grids/projection", "grids/published"])
 def test_the_simulator_accepts_the_experiments(name: str) -> None:
     grid = Grid.load(ROOT / "benchmarks" / f"{name}.toml")
     for experiment in grid.experiments:
@@ -81,6 +65,11 @@ def test_the_recipe_is_compared_at_a_third_of_the_tokens() -> None:
         e.label: e.peers * e.run.rounds * (e.run.inner_steps or 0) * e.run.tokens_per_step for e in grid.experiments
     }
     assert {tokens[grid.references[label]] / tokens[label] for label in tokens if label.startswith("Qwen3")} == {3}
+
+
+def test_the_readme_lists_exactly_the_benchmarks_that_exist() -> None:
+    readme = (ROOT / "benchmarks" / "README.md").read_text()
+    assert sorted(re.findall(r"(?m)^\| \[(\w+)\.py\]", readme)) == COMMANDS
 
 
 @pytest.mark.slow
@@ -136,14 +125,6 @@ def test_the_yield_reaches_its_goal_and_stays_below_the_theoretical_limit() -> N
 
 
 @pytest.mark.slow
-def test_the_simulator_is_compared_with_a_checkout() -> None:
-    ended = run("simulator", "--only", "8 peers", "--warmup", "0", "--rounds", "1", "--baseline", str(ROOT), "--json")
-    assert ended.returncode == 0, ended.stderr
-    (row,) = json.loads(ended.stdout)["rows"]
-    assert row["loss"] == row["baseline_loss"]
-
-
-@pytest.mark.slow
 def test_corrupted_input_is_refused_or_accepted() -> None:
     ended = run("fuzz", "--inputs", "500", "--only", "address", "--json")
     assert ended.returncode == 0, ended.stderr
@@ -162,12 +143,3 @@ def test_a_rehearsal_beats_the_fastest_machine_and_raises_no_alarm(public_node: 
     command = [sys.executable, str(ROOT / "benchmarks" / "rehearsal.py"), "--json", *public_node]
     ended = subprocess.run(command, cwd="/", capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stdout + ended.stderr
-
-
-@pytest.mark.realtime
-@pytest.mark.skipif(bool(browser.MISSING), reason=f"{' and '.join(browser.MISSING)} missing")
-def test_dashboard_overhead_is_measured() -> None:
-    ended = run("train", "--page", "--quick", "--json")
-    assert ended.returncode == 0, ended.stderr
-    (row,) = json.loads(ended.stdout)["rows"]
-    assert 0 < row["page"] < 1 and 0 < row["browser"] < 1

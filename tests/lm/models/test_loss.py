@@ -9,13 +9,13 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from benchmarks.step import PeakMemory, trace_pass
 from peer.lm.models import causal_lm
 from peer.lm.models.configs import resolve_config
 from peer.lm.models.loss import PLAIN_DECODERS, NextTokenLoss, fuse_rms_norms
 from peer.lm.models.packing import IGNORE_INDEX
 from peer.lm.training.placement import pass_bytes
 from peer.replica.state import shapes_of
+from tests.lm.models.traced_memory import PeakMemory, trace_pass
 
 TOKENS = torch.randint(64, (3, 13), generator=torch.Generator().manual_seed(0))
 SMALL = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "num_attention_heads": 2, "head_dim": 8}
