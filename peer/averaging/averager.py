@@ -592,7 +592,7 @@ class Averager:
         """
         status = self._replica.status
         round_s = status.round_s
-        if self._run.exchange.is_paced:  # The idle time follows from this interval, so it must not count.
+        if self._run.exchange.is_throttled:  # The idle time follows from this interval, so it must not count.
             round_s = self._run.round_seconds or (self._run.inner_steps or 0) * status.busy_s
         exchange_s = (round_s or FIRST_ROUND_S) / max(1, self._run.exchange.per_round)
         if status.has_run_ended or (status.is_done and all(each.summary.is_done for each in self._members.live)):

@@ -39,7 +39,7 @@ class AbsenceMonitor:
         # The first shift begins with --peers 1, so that option releases the shares only if no organizer can.
         self._shares = run.peers if run.organizer and run.peers else self._expected
         self._has_gone_on = False
-        if run.exchange.is_paced:
+        if run.exchange.is_throttled:
             replica.state_hooks.append(lambda: {WAITED_KEY: self.waited_s})
 
     def restore(self) -> None:
@@ -48,7 +48,7 @@ class AbsenceMonitor:
 
     def check(self, is_arriving: bool = False) -> Wait | None:
         """Return why this peer has to wait now, or None if it may train."""
-        if not self._run.exchange.is_paced or self._replica.is_auxiliary:
+        if not self._run.exchange.is_throttled or self._replica.is_auxiliary:
             return None
         if self._members.amendment.decay or any(each.summary.is_done for each in self._members.live):
             return None

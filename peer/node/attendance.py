@@ -1,4 +1,4 @@
-"""When a peer waits for absent ones, in a run that needs the data of all (see `ExchangeConfig.is_paced`).
+"""When a peer waits for absent ones, in a run that needs the data of all (see `ExchangeConfig.is_throttled`).
 
 Training without a peer makes the model forget that peer's data. Two rules limit the harm:
 

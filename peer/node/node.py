@@ -302,7 +302,7 @@ class Node:
             replica.queue.send("turn", partial(replica.release, self._last_round))
             try:
                 while not (is_over() or absence.check()):  # Steps spend the share without a notification.
-                    await self._changed.wait(TICK_S if self.run.exchange.is_paced else None)
+                    await self._changed.wait(TICK_S if self.run.exchange.is_throttled else None)
             finally:
                 replica.queue.send("turn", replica.hold)
 

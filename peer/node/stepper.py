@@ -137,7 +137,7 @@ class Stepper:
         self._first_lrs: list[float] | None = None
         self.poll()
         self._step_began_s = runtime.monotonic()
-        self._wait_for_next_step()  # The swarm's speed is estimated from the first step, so that is paced too.
+        self._wait_for_next_step()  # The swarm's speed is estimated from the first step, so it is throttled too.
 
     def step(self, closure: Callable[[], Any] | None, loss: Tensor | float | None, work: int) -> Any:
         """Take an inner step if the peer may, end the round if it is over, and wait until the next step may begin."""
@@ -157,7 +157,7 @@ class Stepper:
         return result
 
     def _wait_for_next_step(self) -> None:
-        """Apply the deltas that have arrived, and idle for as long as `peer.replica.step_pacing` demands."""
+        """Apply the deltas that have arrived, and idle for as long as `peer.replica.step_throttling` demands."""
         replica = self.replica
         busy_s = runtime.monotonic() - self._step_began_s
 

@@ -104,9 +104,9 @@ class SwarmSpeeds:
         total_weight = (math.sqrt(own.work_per_s) + peers * fmean(map(math.sqrt, others))) / math.sqrt(fastest)
         # A peer is ahead only as far as it both does more work and takes more steps. A false batch size therefore
         # cannot raise the learning rate.
-        paces = [each.work_per_s * min(1.0, own.step_work / each.step_work) for each in (own, *sample)]
-        paces = sorted(filter(None, paces))
-        matched = min(paces[-1], max_ratio * paces[3 * len(paces) // 4 - 1])
+        rates = [each.work_per_s * min(1.0, own.step_work / each.step_work) for each in (own, *sample)]
+        rates = sorted(filter(None, rates))
+        matched = min(rates[-1], max_ratio * rates[3 * len(rates) // 4 - 1])
         return cls(max(1.0, total), max(1.0, total_weight), max(1.0, matched / own.work_per_s))
 
     @property

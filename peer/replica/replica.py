@@ -53,13 +53,13 @@ from peer.replica.state import (
     size_of,
 )
 from peer.replica.status import ReplicaStatus
-from peer.replica.step_pacing import min_step_s
 from peer.replica.step_queue import StepQueue
+from peer.replica.step_throttling import min_step_s
 from peer.replica.weights_lock import WeightsLock
 from peer.run.amendment import Amendment
 from peer.run.definition import Run
 from peer.run.forecast import Forecast, Machine, run_seconds, useful_sweep_s
-from peer.run.pace import Pace
+from peer.run.time_left import ProgressRate
 from peer.system.profiling import profiled
 
 Offload = Mapping[str, Collection[str]]
@@ -232,7 +232,7 @@ class Replica:
     @property
     def _is_waiting(self) -> bool:
         """Whether the replica is held for absent peers. It takes no steps then, but still applies deltas."""
-        return self.run.exchange.is_paced and not self._last_allowed_round
+        return self.run.exchange.is_throttled and not self._last_allowed_round
 
     def release(self, last_round: int) -> None:
         """Begin a round, and allow steps until `last_round` is complete."""
@@ -540,7 +540,7 @@ class Replica:
         return self.run.exchange.work_weight(self.outer.speed_scale * self.clock.recent_work_per_s, self.max_speed)
 
     def min_step_s(self, busy_s: float) -> float:
-        """Record that a step took `busy_s`, and return the shortest time between two starts (see `step_pacing`)."""
+        """Record that a step took `busy_s`, and return the shortest time between two starts (`step_throttling`)."""
         if not (max_steps := self.run.exchange.max_steps_per_sweep):
             return 0.0
         self._busy_s = busy_s
@@ -632,10 +632,10 @@ class Replica:
         working = [each.claims for each in sample if is_partner(each.summary) and each.peer_id not in idle]
         steps_s = [(each.step_work or 0.0) / each.tokens_per_s for each in working if each.tokens_per_s]
         self._slowest_step_s = max(steps_s, default=0.0)
-        clock.record_pace(self._find_typical_pace(sample, peers))
+        clock.record_others_rate(self._find_typical_rate(sample, peers))
 
-    def _find_typical_pace(self, sample: Sequence[Member], peers: int) -> Pace | None:
-        """Return the pace that the other peer of median speed reports. It is only displayed, so it is not verified."""
+    def _find_typical_rate(self, sample: Sequence[Member], peers: int) -> ProgressRate | None:
+        """Return the progress that the other peer of median speed reports. It is only displayed, and not verified."""
         training = [
             each for each in sample if each.claims.tokens_per_s and each.summary.generation == self.state.generation
         ]
@@ -646,7 +646,9 @@ class Replica:
         step_s = (typical.claims.step_work or self.clock.mean_step_work) / speed
         round_s = self.run.round_seconds or (self.run.inner_steps or 0) * step_s
         speeds = bound_speeds([each.claims.tokens_per_s for each in sample], self.max_speed)
-        return Pace(typical.round, typical.summary.tokens, round_s, self.clock.work_per_s + peers * fmean(speeds))
+        return ProgressRate(
+            typical.round, typical.summary.tokens, round_s, self.clock.work_per_s + peers * fmean(speeds)
+        )
 
     # ------------------------------------------------------------------ saving and replacing the state
 

@@ -10,7 +10,7 @@ from peer.net.records.token_count import MIN_ROUNDS
 from peer.replica.state import State
 from peer.run.amendment import Amendment
 from peer.run.definition import Run
-from peer.run.pace import Pace
+from peer.run.time_left import ProgressRate
 from peer.system import runtime
 
 MAX_LATE_ROUNDS = 4
@@ -60,7 +60,7 @@ class RoundClock:
         self._recent_work: list[int] = []
         self._round_s = self._last_round_s = self._last_round_work = 0.0
         self._due_s = 0.0
-        self._others_pace: tuple[Pace, float] | None = None
+        self._others_rate: tuple[ProgressRate, float] | None = None
         self.resume()
 
     def resume(self) -> None:
@@ -150,9 +150,9 @@ class RoundClock:
         self._recent_s = recent_s
         return recent_s[-1]
 
-    def record_pace(self, pace: Pace | None) -> None:
-        """Record the present pace of a typical other peer, or None if there is none."""
-        self._others_pace = None if pace is None else (pace, self.now())
+    def record_others_rate(self, rate: ProgressRate | None) -> None:
+        """Record the present progress of a typical other peer, or None if there is none."""
+        self._others_rate = None if rate is None else (rate, self.now())
 
     def estimate_end(self) -> tuple[float, int] | None:
         """Return the seconds until the run ends and the swarm's work by then, or None before the first step.
@@ -163,14 +163,14 @@ class RoundClock:
         if not self.step_s:
             return None
         round_s = self._run.round_seconds or self.round_s
-        own = Pace(self.round + self.fraction, self._state.tokens, round_s, self.work_per_s + self.others_per_s)
+        own = ProgressRate(self.round + self.fraction, self._state.tokens, round_s, self.work_per_s + self.others_per_s)
         now_s = self.now()
         return min(
             (
-                max(0.0, pace.seconds_left(self.rounds, self.budget) - (now_s - recorded_s)),
-                pace.final_work(self.rounds, self.budget),
+                max(0.0, rate.seconds_left(self.rounds, self.budget) - (now_s - recorded_s)),
+                rate.final_work(self.rounds, self.budget),
             )
-            for pace, recorded_s in filter(None, [(own, now_s), self._others_pace])
+            for rate, recorded_s in filter(None, [(own, now_s), self._others_rate])
         )
 
     @property

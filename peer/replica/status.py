@@ -14,7 +14,7 @@ class ReplicaStatus(NamedTuple):
     Attributes:
         weights: Whether the weights are newly initialized, trained or missing (see `StateSummary.weights`).
         revision: Number of times the state has been replaced.
-        busy_s: Duration of a step without the idle time that `peer.replica.step_pacing` adds.
+        busy_s: Duration of a step without the idle time that `peer.replica.step_throttling` adds.
         has_run_ended: Whether the replica has completed the run.
         has_loop_ended: Whether the training loop has announced that it takes no more steps.
         is_final: Whether the final averaging is over, so that the weights no longer change.

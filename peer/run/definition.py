@@ -85,7 +85,7 @@ class ExchangeConfig:
         max_steps_per_sweep: If set, a peer idles between its steps, so that it takes at most this many in the time in
             which it exchanges the whole model once, and not many more than its slowest partner. It also waits if one
             of `Run.peers` is absent. Set it if the peers have different data and the run is short. See
-            `peer.replica.step_pacing` and `peer.node.attendance`.
+            `peer.replica.step_throttling` and `peer.node.attendance`.
     """
 
     per_round: Annotated[int, Field(ge=0, le=1000)] = 64
@@ -98,8 +98,8 @@ class ExchangeConfig:
     max_steps_per_sweep: Annotated[float, Field(ge=1, le=1e9)] | None = None
 
     @property
-    def is_paced(self) -> bool:
-        """Whether the run needs every peer's data, so that peers keep pace with each other and wait for absent ones."""
+    def is_throttled(self) -> bool:
+        """Whether the run needs every peer's data, so that peers throttle their steps and wait for absent ones."""
         return self.max_steps_per_sweep is not None
 
     def work_weight(self, work_per_s: float, amended_max_speed: float | None = None) -> float:

@@ -90,7 +90,7 @@ class VirtualSwarm:
         self._resources.enter_context(_quiet_logging())
         self._runner = self._resources.enter_context(VirtualRunner(world.run.seed))
         # Only a run on different data depends on all peers being there from the start.
-        self.run = replace(world.run.unsigned(), peers=len(world.present) if world.run.exchange.is_paced else None)
+        self.run = replace(world.run.unsigned(), peers=len(world.present) if world.run.exchange.is_throttled else None)
         if world.links.auxiliaries:
             self.run = self.run.sign(_ORGANIZER)
         self.peers = [SwarmPeer(self, index, folder / str(index)) for index in range(len(world.peers))]
@@ -202,7 +202,7 @@ class VirtualSwarm:
                 thread.add_done_callback(lambda _: self._changed.set())
             else:
                 self.peers[change.peer].stop()
-        if self.run.exchange.is_paced:  # Nobody returns any more, so the shares of absent peers are never spent.
+        if self.run.exchange.is_throttled:  # Nobody returns any more, so the shares of absent peers are never spent.
             while True:
                 await asyncio.sleep(LIFE_S)
                 if all(each.is_out_of_work for each in self.peers):

@@ -182,7 +182,7 @@ class StateSync:
         """
         records = read_ballots(self._members, self._replica)
         view = self._view(records)
-        self._keep_pace(view)
+        self._end_round_with_partners(view)
         if rejections := view.count_rejections([self._members.peer_id], view.own):
             advice = "" if self._run.exchange.non_iid else f". {NON_IID_ADVICE}"
             self.obstacle = f"this peer's model was rejected by {counted(rejections, 'other peer')}{advice}"
@@ -232,13 +232,13 @@ class StateSync:
             if view.count_rejections([self._members.peer_id], view.own) > len(view.partners):
                 await self._replacer.fall_back(fallback)
 
-    def _keep_pace(self, view: SwarmView) -> None:
+    def _end_round_with_partners(self, view: SwarmView) -> None:
         """End this peer's round if a partner has ended it, and there has been time for that."""
         own = view.own
         if (round_s := self._run.round_seconds) and view.now_s - own.start_s >= own.round * round_s:
             partners = view.partners
             if any(each.round > own.round for each in self._members.live if each.peer_id in partners):
-                self._replica.queue.send("pace", partial(self._replica.clock.cut_short, own.round))
+                self._replica.queue.send("end round", partial(self._replica.clock.cut_short, own.round))
 
     def retry_donors(self) -> None:
         """End all delays, because this peer is done and has no training time left to lose."""

@@ -94,8 +94,11 @@ def swarm(engine: Engine, folder: Path) -> Iterator[Swarm]:
         "entrypoint": "/bin/prometheus --config.file=/etc/prometheus/prometheus.yml --storage.tsdb.path=/prometheus",
         "volumes": ["/usr/bin/prometheus:/bin/prometheus:ro"],
     }
-    paced = {"volumes": [f"{Path(__file__).with_name('paced')}:/paced:ro"], "environment": {"PYTHONPATH": "/paced"}}
-    services = {"organizer": {"build": build}, "prometheus": prometheus, "peer": paced, "slow-peer": paced}
+    slow_steps = {
+        "volumes": [f"{Path(__file__).with_name('slow_steps')}:/slow_steps:ro"],
+        "environment": {"PYTHONPATH": "/slow_steps"},
+    }
+    services = {"organizer": {"build": build}, "prometheus": prometheus, "peer": slow_steps, "slow-peer": slow_steps}
     over.write_text(json.dumps({"services": services}))  # JSON is YAML
     manifest = Manifest.load(COMPOSE / "run.toml")
     data = replace(manifest.data, sequence_length=64, batch=2)

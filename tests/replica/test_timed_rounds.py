@@ -19,7 +19,7 @@ def test_a_round_has_at_least_one_step_and_the_schedule_follows_the_time() -> No
     assert (clock.round_is_over, clock.steps, clock.elapsed_s, clock.work) == (True, 1, 20.0, 64)
 
 
-def test_rounds_keep_their_pace_with_long_steps_and_while_a_peer_catches_up() -> None:
+def test_rounds_keep_their_length_with_long_steps_and_while_a_peer_catches_up() -> None:
     now_s, ends = 0, []
     clock = RoundClock(RUN, State({}), lambda: now_s)
     for now_s in range(3, 73, 3):

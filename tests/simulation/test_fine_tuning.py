@@ -18,7 +18,7 @@ from peer.errors import ConfigError
 from peer.lm.models.packing import token_ids
 from peer.node.attendance import ABSENCE_TIMEOUT_S
 from peer.replica.state import size_of
-from peer.replica.step_pacing import MAX_LEAD, MAX_SLOWDOWN, min_step_s
+from peer.replica.step_throttling import MAX_LEAD, MAX_SLOWDOWN, min_step_s
 from peer.simulation import results
 from peer.simulation.config import Experiment, experiment
 from peer.simulation.network_model import Change, Link, Links
@@ -148,14 +148,14 @@ def steps_per_round(
     ("max_steps", "sweep_s", "speed", "step_s"),
     [
         pytest.param(2, SWEEP_S, 1, SWEEP_S / 2, id="thin connection"),
-        pytest.param(None, SWEEP_S, 1 / 4, STEP_S, id="not paced", marks=pytest.mark.slow),
+        pytest.param(None, SWEEP_S, 1 / 4, STEP_S, id="not throttled", marks=pytest.mark.slow),
         pytest.param(100, SWEEP_S, 1, STEP_S, id="enough sweeps", marks=pytest.mark.slow),
         pytest.param(1, 100 * ROUND_S, 1, ROUND_S, id="at most a round", marks=pytest.mark.slow),
         pytest.param(100, SWEEP_S, 1 / 4, 4 * STEP_S / MAX_LEAD, id="slow partner", marks=pytest.mark.slow),
         pytest.param(100, SWEEP_S, 1 / 20, MAX_SLOWDOWN * STEP_S, id="far slower partner", marks=pytest.mark.slow),
     ],
 )
-def test_a_paced_peer_idles_for_its_exchanges_and_for_a_slow_partner(
+def test_a_throttled_peer_idles_for_its_exchanges_and_for_a_slow_partner(
     make_swarm: MakeSwarm, max_steps: float | None, sweep_s: float, speed: float, step_s: float
 ) -> None:
     assert steps_per_round(make_swarm, max_steps, sweep_s, speed) == pytest.approx([ROUND_S / step_s] * 4, abs=1)

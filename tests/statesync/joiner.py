@@ -28,30 +28,30 @@ BLOCK_ELEMENTS = 512
 BLOCKS = 16
 """A block size for tests, and the resulting number of blocks of `RUN`. Each block is one fragment."""
 
-Pace = Callable[[], Awaitable[object]]
-NO_PAUSE: Pace = partial(asyncio.sleep, 0)
+Delay = Callable[[], Awaitable[object]]
+NO_DELAY: Delay = partial(asyncio.sleep, 0)
 
 
-class PacedNetwork(MemoryNetwork):
-    """Waits for `pace` before every message of a stream except the first, and counts received `fragments`."""
+class DelayedNetwork(MemoryNetwork):
+    """Waits for `delay` before every message of a stream except the first, and counts received `fragments`."""
 
-    def __init__(self, hub: MemoryHub, name: str, pace: Pace) -> None:
+    def __init__(self, hub: MemoryHub, name: str, delay: Delay) -> None:
         super().__init__(hub, name)
-        self.pace = pace
+        self.delay = delay
         self.fragments = 0
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
-        return _PacedStream(self, await super().dial(address, timeout_s))
+        return _DelayedStream(self, await super().dial(address, timeout_s))
 
 
-class _PacedStream(ForwardingStream):
-    def __init__(self, network: PacedNetwork, stream: Stream) -> None:
+class _DelayedStream(ForwardingStream):
+    def __init__(self, network: DelayedNetwork, stream: Stream) -> None:
         super().__init__(stream)
         self._network = network
 
     async def receive(self, timeout_s: float) -> Message | None:
         if self.received_bytes:
-            await self._network.pace()
+            await self._network.delay()
         message = await super().receive(timeout_s)
         if message is not None and message.HasField("fragment"):
             self._network.fragments += 1
@@ -61,8 +61,10 @@ class _PacedStream(ForwardingStream):
 class Joiner:
     """A peer without a state. It measures a loss of 2 for its own weights, and of 1 for those of a `FakeDonor`."""
 
-    def __init__(self, hub: MemoryHub, folder: Path, name: str = "new", pace: Pace = NO_PAUSE, run: Run = RUN) -> None:
-        self.network = PacedNetwork(hub, name, pace)
+    def __init__(
+        self, hub: MemoryHub, folder: Path, name: str = "new", delay: Delay = NO_DELAY, run: Run = RUN
+    ) -> None:
+        self.network = DelayedNetwork(hub, name, delay)
         self.home = Home(folder / name)
         self.home.create()
         events = EventLog(self.home.events)

@@ -276,14 +276,14 @@ async def test_frozen_parameters_are_downloaded_exactly_and_only_if_needed(
 async def interrupt_download(hub: MemoryHub, folder: Path, run: Run = RUN, is_killed: bool = False) -> None:
     """Start a download, and end it or this process once `KEPT` blocks have arrived."""
 
-    async def pace() -> None:
+    async def delay() -> None:
         if joiner.network.fragments == KEPT:
             if is_killed:
                 os.kill(os.getpid(), signal.SIGKILL)
             fetching.cancel()
             await asyncio.sleep(1)
 
-    joiner = Joiner(hub, folder, pace=pace, run=run)
+    joiner = Joiner(hub, folder, delay=delay, run=run)
     fetching = asyncio.create_task(joiner.fetch())
     await asyncio.wait({fetching})
 
@@ -364,7 +364,7 @@ async def test_a_full_disk_stops_a_new_peer_with_advice_and_keeps_its_blocks(
             small_disk.fill()
 
     (ann,) = await start_trained(hub, ann=12)
-    joiner = Joiner(hub, small_disk.path, pace=fill_the_disk)
+    joiner = Joiner(hub, small_disk.path, delay=fill_the_disk)
     await fill_the_disk()
     with pytest.raises(ConfigError, match=f"the disk is full; free some space for '{joiner.home.path}': .* are needed"):
         await joiner.catch_up()

@@ -23,7 +23,7 @@ from tests.statesync.fake_donor import (
     stall,
     start_donors,
 )
-from tests.statesync.joiner import BLOCK_ELEMENTS, BLOCKS, Joiner, PacedNetwork
+from tests.statesync.joiner import BLOCK_ELEMENTS, BLOCKS, DelayedNetwork, Joiner
 from tests.support.false_claims import counter_of
 from tests.support.memory_swarm import VIRTUAL_DEADLINE_S, MemorySwarm, tiny_run
 
@@ -229,7 +229,7 @@ async def test_one_download_suffices_on_a_slow_connection_while_the_swarm_trains
             donor.state.counter = counter_of(10**6 * donor.state.round)
             await donor.publish(donor.state.round)
 
-    swarm.join("dan", network=PacedNetwork(swarm.hub, "dan", advance))  # two rounds per block
+    swarm.join("dan", network=DelayedNetwork(swarm.hub, "dan", advance))  # two rounds per block
     await swarm.until(lambda: bool(swarm.events("dan", "start")))
     assert swarm.events("dan", "start")[0]["round"] == donors[0].state.round >= 10 + 2 * BLOCKS
 

@@ -19,7 +19,7 @@ from peer.monitoring.status import Status
 from peer.replica.checkpoints.retention import default_budget
 from peer.run.amendment_store import AmendmentStore
 from peer.run.forecast import Forecast
-from peer.run.pace import Pace
+from peer.run.time_left import ProgressRate
 from peer.system import memory
 from peer.system.home import Home
 from peer.system.units import counted, duration, quantity, rate, size
@@ -41,7 +41,7 @@ SMALL_PRESET, SMALL_STEP_COST = "gpt-10m", 10e6 * 8192
 
 EXAMPLE_BITS_PER_S = 20e6
 
-PACED = "this peer idles while it is ahead of its exchanges or of a slower peer, so that all data is learned"
+THROTTLING = "this peer idles while it is ahead of its exchanges or of a slower peer, so that all data is learned"
 
 FORECAST_CHANGE = 1.5
 """Factor by which the estimated speed-up has to change for the forecast to be logged again."""
@@ -72,7 +72,7 @@ def report_plan(config: Config, run: Manifest, trainer: Trainer, info: TaskInfo)
         "unused": trainer.reader.problems,
         "length": amendment.describe_end(run.rounds, run.tokens) + ("" if amendment.rounds else total_time),
         "steps": f"{steps:,} in all, each on {batch}" if steps else f"each on {batch}",
-        "pace": PACED if run.exchange.is_paced else "",
+        "throttling": THROTTLING if run.exchange.is_throttled else "",
         "memory": f"needs about {size(info.memory_bytes)} of {size(memory.installed_bytes())} of RAM",
         "disk": f"up to {size(disk_bytes)} of checkpoints in '{config.home}'",
         "traffic": describe_traffic(config)
@@ -208,9 +208,9 @@ class ProgressReporter:
     def _describe_rest_alone(self) -> str:
         progress = self._optimizer.progress
         round_s = max(self._run.round_seconds or progress.round_s, progress.step_s)
-        pace = Pace(progress.round + progress.fraction, progress.work, round_s, progress.work_per_s)
+        rate = ProgressRate(progress.round + progress.fraction, progress.work, round_s, progress.work_per_s)
         limits = progress.rounds, progress.budget
-        return self._describe_rest(pace.seconds_left(*limits), pace.final_work(*limits))
+        return self._describe_rest(rate.seconds_left(*limits), rate.final_work(*limits))
 
     def _describe_rest(self, left_s: float, tokens: int) -> str:
         corpus = self._info.dataset_size

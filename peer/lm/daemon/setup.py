@@ -89,7 +89,8 @@ def set_up_training(
     shapes = shapes_of(causal_lm.trained_parameters(gradients.model))
     placement = place_state(fitted, backend, shapes, free_gpu_bytes(backend))
     trainer = Trainer(fitted, gradients, reader, placement, info)
-    if run.exchange.is_paced:  # Peers keep pace in steps, so a peer with larger ones must not spend more of the budget.
+    if run.exchange.is_throttled:
+        # Peers take about equally many steps, so one with larger steps must not spend more of the budget.
         trainer.step_work = run.tokens_per_step
     logger.info("training on %s (micro-batch %d, batch %d)", backend, gradients.micro_batch, fitted.data.batch)
     if placement.reason:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class Pace:
+class ProgressRate:
     """The progress of a run as one peer experiences it. Work is measured in `Run.unit`.
 
     Attributes:

@@ -1,7 +1,7 @@
 """How long a peer idles between its steps if each peer has different data.
 
-Such a run ends when its token budget is spent, whoever has spent it. Without pacing, fast peers would spend it before
-the swarm has mixed, or before a slow peer has been through its data.
+Such a run ends when its token budget is spent, whoever has spent it. Without throttling, fast peers would spend it
+before the swarm has mixed, or before a slow peer has been through its data.
 
 The idle time follows from the duration of a sweep. Whatever schedules exchanges must therefore use the duration of a
 step without it (`ReplicaStatus.busy_s`), or else steps and sweeps would prolong each other without limit.
