@@ -18,6 +18,7 @@ import textwrap
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import Any, NamedTuple
 
 from docs.charts import Speedups, speedup_bars
@@ -236,10 +237,21 @@ def real_daemons(report: Result) -> str:
     return markdown(columns, rows)
 
 
+def thin_swarm(report: Result) -> str:
+    """Return the thin swarm of home_swarm.py, without the row of another checkout."""
+    rows = [row for row in report["rows"] if "baseline" not in row["run"]]
+    return paragraphs(wrap(f"{report['title']}:"), markdown(report["columns"], rows))
+
+
 def weeks(*reports: Result) -> str:
-    """Return one table for several sets of weeks."""
-    rows = [row | {"title": report["title"]} for report in reports for row in report["rows"]]
-    return paragraphs(markdown({"": ("title", ""), **reports[0]["columns"]}, rows), *map(remarks, reports))
+    """Return one table for several sets of weeks. The page explains any week that has violated an invariant."""
+    columns = {"": ("title", ""), **reports[0]["columns"], "work kept": ("kept", ".1%")}
+    rows = [
+        row | {"title": report["title"], "kept": fmean(row["by_seed"]["kept"])}
+        for report in reports
+        for row in report["rows"]
+    ]
+    return markdown(columns, rows)
 
 
 def codec_yield(report: Result) -> str:
@@ -332,6 +344,7 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "speedup_chart": speedup_chart,
     "nodes": nodes,
     "real_daemons": real_daemons,
+    "thin_swarm": thin_swarm,
     "weeks": weeks,
     "codec_yield": codec_yield,
     "codec_cost": codec_cost,

@@ -36,6 +36,17 @@ def test_every_result_is_used() -> None:
     assert {*(ROOT / RESULTS).glob("*")} <= {path for block in blocks() for path in figures.result_files(block)}
 
 
+def test_the_results_state_limitations_instead_of_failed_checks() -> None:
+    page = (ROOT / "docs" / "results.md").read_text()
+    assert "Failed check" not in page, "say what has happened in the text, and leave the check out of the figure"
+    # The table of the weeks does not show violations, so the text must explain exactly those that were recorded.
+    failures = "".join(
+        str(json.loads(each.read_text())["result"]["failures"]) for each in ROOT.glob(f"{RESULTS}/weeks*")
+    )
+    text = page.partition("## A week of volunteers")[2].partition("\n## ")[0]
+    assert set(re.findall(r"seed (\d+)", failures)) == set(re.findall(r"seed (\d+)", text))
+
+
 def test_a_block_is_replaced_once_its_result_is_recorded(tmp_path: Path) -> None:
     page = tmp_path / "README.md"
     page.write_text("Before\n<!-- figure: table(codec) -->\nold\n<!-- end -->\nAfter\n")
