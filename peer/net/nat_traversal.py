@@ -251,9 +251,10 @@ class NatTraversal:
                 if not registered.done():  # the first message confirms the registration
                     registered.set_result(None)
                 elif not self._answers.locked():
-                    if invitation.address:
-                        connection.check(invitation.address)
-                    self._track_task(asyncio.create_task(self._answer(invitation, relay)))
+                    with suppress(Unreachable):  # One caller's bad address must not cut this peer off from all others.
+                        if invitation.address:
+                            connection.check(invitation.address)
+                        self._track_task(asyncio.create_task(self._answer(invitation, relay)))
         except PIPE_ERRORS:
             return
         finally:

@@ -284,7 +284,7 @@ class RelayServer:
     async def Register(self, request: RegisterRequest, context: Any) -> AsyncIterator[Invitation]:
         """Stream invitations to the caller. A new registration replaces the caller's previous registration."""
         peer_id = peer_id_of(await self._caller(context))
-        if not self.is_open or len(self._registered) >= MAX_REGISTERED:
+        if not self.is_open or len(self._registered.keys() - {peer_id}) >= MAX_REGISTERED:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "the relay is disabled or full")
         invitations: asyncio.Queue[Invitation | None] = asyncio.Queue(MAX_INVITATIONS_PER_PEER)
         if (before := self._registered.pop(peer_id, None)) is not None:

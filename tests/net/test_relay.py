@@ -246,6 +246,23 @@ async def test_lan_relay_cannot_redirect_a_peer_to_its_local_services() -> None:
                 connection.check(seen)
 
 
+async def test_an_invitation_to_a_forbidden_address_does_not_end_the_registration() -> None:
+    async with node() as hub, node() as ann, node() as ben, registered(ben, hub) as address:
+        (invitations,) = hub.relay._registered.values()
+        invitations.put_nowait(Invitation(token=bytes(16), address="a" * 64 + "@localhost:22"))
+        stream = await ann.traversal.dial(address, S)
+        assert await ask(stream) == HELLO
+        await stream.abort()
+
+
+async def test_a_full_relay_lets_a_peer_replace_its_own_registration(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(relay, "MAX_REGISTERED", 1)
+    async with node() as hub, node() as ann, node() as ben, registered(ben, hub), registered(ben, hub):
+        async with asyncio.timeout(S):
+            await ann.traversal.register(hub.address, ready := asyncio.Future[None]())
+        assert not ready.done()
+
+
 async def test_one_peer_cannot_exhaust_the_calls_of_a_relay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay, "MAX_CALLS_PER_PEER", 3)
     async with node() as hub, node() as ann, node() as ben:
