@@ -90,7 +90,10 @@ class ValidationMonitor:
             training_loss: The latest training loss, or NaN if it is unknown.
         """
         loss = validation.loss
-        if self.best is None or self.best.dataset != validation.dataset or loss < self.best.loss:
+        if self.best is not None and self.best.dataset != validation.dataset:
+            self.best = None
+            self._recent.clear()
+        if self.best is None or loss < self.best.loss:
             self.best = validation
             self._best_training_loss = training_loss
         previous = self._recent[-1][0] if self._recent else loss

@@ -26,6 +26,13 @@ def test_a_lucky_training_loss_is_not_overfitting() -> None:
     assert not monitor.alarms
 
 
+def test_a_loss_on_another_validation_set_is_no_reference_for_a_spike() -> None:
+    monitor = ValidationMonitor()
+    for round, (loss, dataset) in enumerate([(2.0, "easy"), (3.0, "hard"), (3.2, "hard")]):
+        monitor.add(Validation(loss, round, dataset), 2.9)
+    assert not monitor.alarms
+
+
 Curve = Callable[[int, Random], float]
 
 HEALTHY: dict[str, Curve] = {
