@@ -184,6 +184,7 @@ class AuxiliaryAdmission(Admission):
         self._suspects = find_suspects({name: each.report.accused for name, each in reports.items()}, members.count)
         revision = replica.status.revision
         current = [each for name, each in self._find_current_reports().items() if name not in self._suspects]
+        current.sort(key=lambda each: each.time_s)  # Otherwise, the members that have joined last would decide alone.
         if recent := [each.report for each in current if each.revision == revision]:
             median = median_report(recent[-RECENT_REPORTS:])
             replica.queue.send("report", partial(self._follow_report, median, len(recent), revision))
