@@ -209,7 +209,8 @@ class RecordReader:
         else:
             prompt = _parse_turns(record, layout["prompt"], "user", unused)
             completion = _parse_turns(record, layout["completion"], "assistant", unused)
-            messages = [*(each | {"train": False} for each in prompt), *completion]
+            history = _parse_history(record, layout.get("history", ()), unused)
+            messages = [*history, *(each | {"train": False} for each in prompt), *completion]
             names = [name for name in _REASONING_KEYS if name in unused and isinstance(record[name], str)]
             if names and not self._mapped:
                 unused.discard(names[0])
@@ -243,6 +244,8 @@ def _detect(names: Collection[str]) -> Columns | None:
         (completion,) = layout["completion"]
         layout["prompt"] = present(*_BEFORE_PROMPT, *layout["prompt"], *_AFTER_PROMPT)
         layout["completion"] = present(completion, *_AFTER_COMPLETION.get(completion, ()))
+        if history := present("history"):
+            layout = {"history": history, **layout}
     if layout.keys() & {"messages", "prompt"} and (system := present(*_SYSTEM)):
         return {"system": system[:1], **layout}
     return layout
@@ -261,7 +264,7 @@ def _explain_missing_layout(record: RawRecord) -> str:
 
 def _can_select(name: str, value: object) -> bool:
     """Return whether a column counts for the detection of a layout. A count of messages, for example, does not."""
-    if name in ("messages", "conversations", "conversation"):
+    if name in ("messages", "conversations", "conversation", "history"):
         return isinstance(value, list) or (isinstance(value, str) and value.startswith("["))
     return value is not None
 
@@ -340,6 +343,24 @@ def _parse_turns(record: RawRecord, columns: tuple[str, ...], role: str, unused:
     if not (content := _join_columns(record, columns)):
         raise ValueError(f'"{columns[0]}" is empty')
     return [{"role": role, "content": content}]
+
+
+def _parse_history(record: RawRecord, columns: tuple[str, ...], unused: set[str]) -> list[dict[str, Any]]:
+    """Return the turns before a prompt, which are messages or, as in Alpaca, pairs of a prompt and its answer."""
+    messages = []
+    for name in columns:
+        match _decode_json(_lookup(record, name)):
+            case None | "":
+                pass
+            case [dict(), *_]:
+                messages += _parse_messages(record, (name,), unused)
+            case list(pairs) if all(isinstance(each, list) and len(each) == 2 for each in pairs):
+                for prompt, answer in pairs:
+                    messages.append(_parse_message({"content": prompt}, "user"))
+                    messages.append(_parse_message({"content": answer}, "assistant"))
+            case _:
+                raise ValueError(f'"{name}" is neither a list of [prompt, answer] pairs nor a list of messages')
+    return messages
 
 
 def _check_answer(record: RawRecord, name: str, answer: object) -> None:

@@ -42,6 +42,8 @@ _ROLE_SETS = (
     {"system", "messages"},
     {"prompt", "completion"},
     {"system", "prompt", "completion"},
+    {"history", "prompt", "completion"},
+    {"system", "history", "prompt", "completion"},
 )
 
 
@@ -184,7 +186,8 @@ def parse_columns(text: str) -> Columns:
     if len(columns) < len(parts) or {*columns} not in _ROLE_SETS or not all(map(all, columns.values())):
         raise ConfigError(
             f"the columns '#{text}' are invalid; use #text=COLUMN, #messages=COLUMN or "
-            "#prompt=COLUMN,completion=COLUMN. A conversation may add ,system=COLUMN, and COLUMN+COLUMN joins columns"
+            "#prompt=COLUMN,completion=COLUMN. A conversation may add ,system=COLUMN, a prompt may add "
+            ",history=COLUMN, and COLUMN+COLUMN joins columns"
         )
     return columns
 

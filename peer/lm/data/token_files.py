@@ -54,7 +54,7 @@ SMALL_SEQUENCES = 100
 PART = ".part"
 """Suffix of the temporary folder in which a cache file is written."""
 
-_FORMAT = "6"
+_FORMAT = "7"
 """Version of the cache format. Increment it whenever a change affects the tokens produced for the same text."""
 
 
