@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 from peer.errors import ConfigError
 from peer.lm.models.chat_labels import Messages as Messages
-from peer.lm.models.chat_labels import split_reasoning
+from peer.lm.models.chat_labels import ends_with_reasoning, split_reasoning
 from peer.system.sandbox import LimitExceeded, Sandbox
 
 Variables = Mapping[str, Any]
@@ -106,12 +106,16 @@ class ChatTemplate:
     def render(self, messages: Messages, variables: Variables, config: ChatConfig) -> Conversation:
         """Render a conversation as ``apply_chat_template`` does, and select the characters to train on.
 
+        The result differs where the last answers would not continue their generation prompt (see `chat_labels`).
+
         Raises:
             ValueError: If the template refuses this conversation, or its answers cannot be located.
         """
         if reason := self._traits.get("error"):
             raise ConfigError(f"the model's chat template cannot be trained with ({reason}); {_ADVICE}")
         _check_conversation(messages, variables)
+        if self._traits["is_thinking_off"] and ends_with_reasoning(messages):
+            variables = {"enable_thinking": True, **variables}
         result = self._call("label", messages, variables, traits=self._traits)
         if "error" in result:
             raise ValueError(result["error"])

@@ -5,6 +5,10 @@ would end if the turn were the last. Comparing rendered prefixes is not enough t
 templates rewrite earlier turns, for example to remove their reasoning. So a marker is put into every user and tool
 message, and renderings are compared only from the marker that precedes the turn.
 
+Some templates are written only for prompting. They render a finished answer without the thought that their generation
+prompt begins, or without its reasoning. Both are restored in the answers to the last user message, so that these
+continue the prompt that the model receives at inference. Earlier answers stay as they are, since they are part of it.
+
 A conversation whose turns cannot be located with certainty raises `ValueError`.
 """
 
@@ -29,6 +33,9 @@ Span = tuple[int, int]
 REASONING = "reasoning_content"
 _THINK = re.compile(r"\s*(?:<think>)?(.*?)</think>\s*", re.DOTALL)
 _ABOUT_THINKING = re.compile(r"think|thought|channel")
+_END_OF_THOUGHT = {"<think>": "\n</think>\n\n", "<|channel>thought": "\n<channel|>"}
+"""The text that closes a thought, by the text that opens it."""
+
 _PIECE = re.compile(r"<[^<>\s]{1,64}>|\[/?[A-Z_]{1,64}\]|\w+|.", re.DOTALL)
 _MARKER = re.compile("\ue000([0-9]+)\ue001")
 
@@ -42,14 +49,19 @@ class Traits:
         end_of_turn: The token that ends an answer if a user message follows.
         stop_tokens: The tokens at which generation stops.
         trailer: Text after the last answer that is not part of it, such as an unconditional generation prompt.
-        repeats_think: Whether the template adds a <think> block to an answer that already has one.
+        needs_reasoning_field: Whether the template renders the reasoning field, but takes a <think> block for a part
+            of the answer.
+        removes_reasoning: Whether the template renders neither the field nor a <think> block, even in the last answer.
+        is_thinking_off: Whether the template renders reasoning, but its default generation prompt closes the thought.
     """
 
     tokens: list[str]
     end_of_turn: str
     stop_tokens: list[str]
     trailer: str
-    repeats_think: bool
+    needs_reasoning_field: bool
+    removes_reasoning: bool
+    is_thinking_off: bool
 
 
 @dataclass(frozen=True)
@@ -57,7 +69,7 @@ class Labeled:
     """A rendered conversation.
 
     Attributes:
-        text: The output of the template.
+        text: The output of the template, with the thoughts that have been restored.
         spans: The character range of each answer.
         omitted: What the messages contain but the text does not, such as "the reasoning".
     """
@@ -65,6 +77,21 @@ class Labeled:
     text: str
     spans: list[Span]
     omitted: list[str]
+
+
+@dataclass(frozen=True)
+class _Turn:
+    """An answer in a rendered conversation.
+
+    Attributes:
+        start: The position of its first character.
+        end: The position after its last character.
+        prefill: The end of the generation prompt, if the rendered answer lacks it.
+    """
+
+    start: int
+    end: int
+    prefill: str
 
 
 def probe(render: Render, source: str, added_tokens: Iterable[str], eos_token: str) -> Traits:
@@ -93,15 +120,24 @@ def probe(render: Render, source: str, added_tokens: Iterable[str], eos_token: s
     # A token that also ends the reasoning must not stop generation.
     after_reasoning = reasoned.partition("Thought")[2].partition("Message1")[0]
     ends = [each for each in (closing[0], between[0]) if each not in after_reasoning]
-    repeats_think = inline.partition("Message0")[2].count("<think>") > 1 and "Thought" in reasoned
-    traits = Traits(tokens, between[0], list(dict.fromkeys(ends or closing[-1:])), trailer, repeats_think)
+    inline = inline.partition("Message0")[2]
+    reads_field = "Thought" in reasoned
+    traits = Traits(
+        tokens,
+        end_of_turn=between[0],
+        stop_tokens=list(dict.fromkeys(ends or closing[-1:])),
+        trailer=trailer,
+        needs_reasoning_field=reads_field and inline.count("<think>") > reasoned.count("<think>"),
+        removes_reasoning=not reads_field and "Message1" in inline and "Thought" not in inline,
+        is_thinking_off=reads_field and _ends_thought(render(chat[:1], (), True)),
+    )
     label(render, chat, (), traits)
     return traits
 
 
 def label(render: Render, messages: Messages, tools: Messages, traits: Traits) -> Labeled:
     """Render a conversation, and locate its answers."""
-    if traits.repeats_think:
+    if traits.needs_reasoning_field:
         messages = [_with_separate_reasoning(each) for each in messages]
     marked = [_mark(messages, at) for at in range(len(messages))]
     text, anchors = _remove_markers(render(marked, tools, False))
@@ -112,7 +148,8 @@ def label(render: Render, messages: Messages, tools: Messages, traits: Traits) -
             raise ValueError(f"the chat template drops messages with the role {message['role']!r}")
     answers = [at for at, each in enumerate(messages) if each["role"] == "assistant"]
     # One tool stands for all of them, which would otherwise be rendered twice for every turn.
-    spans = [_locate_turn(render, marked, tools[:1], at, text, anchors, traits) for at in answers]
+    turns = {at: _locate_turn(render, marked, tools[:1], at, text, anchors, traits) for at in answers}
+    text, spans = _restore_thoughts(text, messages, turns, traits)
     omitted = set(_check_turns([messages[at] for at in answers], [text[start:end] for start, end in spans]))
     if not all(_contains(text, each["content"]) for each in messages if each["role"] == "system"):
         omitted.add("the system prompt")
@@ -130,20 +167,73 @@ def split_reasoning(message: Message) -> tuple[str, str]:
     return message.get(REASONING, ""), content
 
 
+def ends_with_reasoning(messages: Messages) -> bool:
+    """Return whether an answer to the last user message has reasoning."""
+    return any(split_reasoning(messages[at])[0].strip() for at in _final_answers(messages))
+
+
+def _final_answers(messages: Messages) -> list[int]:
+    """Return the indices of the answers to the last user message. There are several if tools are called."""
+    last_user = max((at for at, each in enumerate(messages) if each["role"] == "user"), default=-1)
+    return [at for at in range(last_user + 1, len(messages)) if messages[at]["role"] == "assistant"]
+
+
+def _restore_thoughts(
+    text: str, messages: Messages, turns: Mapping[int, _Turn], traits: Traits
+) -> tuple[str, list[Span]]:
+    """Make the final answers continue their generation prompts, and return the text and the span of each answer."""
+    final_answers = _final_answers(messages)
+    restored, spans, position = "", [], 0
+    for at, turn in turns.items():
+        restored += text[position : turn.start]
+        answer = text[turn.start : turn.end]
+        if at in final_answers and not _ends_thought(restored):
+            prefill, answer = _continue_prompt(turn.prefill, answer, split_reasoning(messages[at])[0], traits)
+            restored += prefill
+        spans.append((len(restored), len(restored) + len(answer)))
+        restored += answer
+        position = turn.end
+    return restored + text[position:], spans
+
+
+def _continue_prompt(prefill: str, turn: str, reasoning: str, traits: Traits) -> tuple[str, str]:
+    """Return the text to insert before a rendered turn, and the turn as the model should generate it from there."""
+    lost_reasoning = "" if _contains(turn, reasoning) else reasoning.strip()
+    if not prefill and lost_reasoning and traits.removes_reasoning:
+        return "", f"<think>\n{lost_reasoning}{_END_OF_THOUGHT['<think>']}{turn.lstrip()}"
+    opening = next((each for each in _END_OF_THOUGHT if prefill.lstrip().startswith(each)), None)
+    # A turn that opens its own thought continues the prompt of the template's other mode, with thinking on or off.
+    if opening is None or opening in turn:
+        return "", turn
+    if _ends_thought(prefill):
+        return prefill, turn
+    closing = _END_OF_THOUGHT[opening]
+    if closing.strip() in turn:
+        return prefill, lost_reasoning + turn
+    # An empty thought gets no second newline, which would form one token with that of the prompt.
+    return prefill, (lost_reasoning + closing).lstrip() + turn.lstrip()
+
+
+def _ends_thought(text: str) -> bool:
+    return text.rstrip().endswith(tuple(each.strip() for each in _END_OF_THOUGHT.values()))
+
+
 def _locate_turn(
     render: Render, marked: Messages, tools: Messages, at: int, text: str, anchors: Mapping[int, int], traits: Traits
-) -> Span:
-    """Return the span of the answer with index ``at``, which lies in the gap between two markers."""
+) -> _Turn:
+    """Locate the answer with index ``at``, which lies in the gap between two markers."""
     if at - 1 not in anchors:
         raise ValueError("an answer does not follow a user, system or tool message")
     anchor = anchors[at - 1]
     gap = text[anchor : min((each for each in anchors.values() if each > anchor), default=None)]
     context = _context(marked, at)
     # Some templates put the text of a message with tool calls after the results, where it begins the next turn.
-    prompt = [{**each, "content": ""} if "tool_calls" in each else each for each in context]
-    start = _start_of_turn(gap, _after_marker(render(prompt, tools, True), at - 1))
+    before = [{**each, "content": ""} if "tool_calls" in each else each for each in context]
+    prompt = _after_marker(render(before, tools, True), at - 1)
+    start = _start_of_turn(gap, prompt)
     as_last = gap if at == len(marked) - 1 else _after_marker(render([*context, marked[at]], tools, False), at - 1)
-    return anchor + start, anchor + _end_of_turn(gap, start, as_last.removesuffix(traits.trailer), traits)
+    end = _end_of_turn(gap, start, as_last.removesuffix(traits.trailer), traits)
+    return _Turn(anchor + start, anchor + end, prompt[start:])
 
 
 def _start_of_turn(gap: str, prompt: str) -> int:
@@ -259,4 +349,5 @@ def _with_separate_reasoning(message: Message) -> Message:
     if message["role"] != "assistant":
         return message
     reasoning, answer = split_reasoning(message)
-    return {**message, REASONING: reasoning, "content": answer}
+    # Some templates render an empty field as an empty thought.
+    return {**message, "content": answer} | ({REASONING: reasoning} if reasoning else {})
