@@ -261,8 +261,9 @@ class Tokenizer:
                 (folder / name).write_bytes(content)
         else:
             self._backend.save(str(folder / FILE))
-            # As in GPT-2's tokenizer, the end-of-text token also serves as the BOS token.
-            (folder / SETTINGS).write_bytes(_settings(self._end, bos_token=self._end))
+            # As in GPT-2's tokenizer, the end-of-text token also serves as the BOS token. Ollama would put it before
+            # every prompt unless the settings say otherwise.
+            (folder / SETTINGS).write_bytes(_settings(self._end, bos_token=self._end, add_bos_token=False))
 
 
 def load_tokenizer(
@@ -388,7 +389,7 @@ def _with_settings(found: Mapping[str, bytes], end_of_text: str) -> dict[str, by
     return {SETTINGS: _settings(end_of_text), **found}
 
 
-def _settings(end_of_text: str, **more: str) -> bytes:
+def _settings(end_of_text: str, **more: str | bool) -> bytes:
     settings = {
         "tokenizer_class": "PreTrainedTokenizerFast",
         "eos_token": end_of_text,

@@ -113,6 +113,8 @@ def test_a_saved_tokenizer_loads_in_transformers_without_a_network(name: str, tm
     for text in AWKWARD:
         assert theirs(text).input_ids == load(name).encode(text).tolist()
         assert theirs.decode(theirs(text).input_ids) == text
+    # GGUF converters read this key, and Ollama begins every prompt with the BOS token if it is missing.
+    assert json.loads((tmp_path / "new/folder/tokenizer_config.json").read_text())["add_bos_token"] is False
 
 
 def test_token_dtype_is_the_smallest_that_fits(tmp_path: Path) -> None:
