@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -16,6 +17,8 @@ from peer.errors import ConfigError
 from peer.lordo import LoRDO
 from peer.node.stepper import Progress as Progress
 from peer.node.stepper import Stateful, Stepper, StepperOptions
+from peer.replica.buffer_checks import AveragedBuffers, BatchNormCheck
+from peer.replica.buffer_roles import BufferRoles as BufferRoles
 from peer.replica.model_checks import (
     LoadGuard,
     check_supported,
@@ -71,6 +74,11 @@ class Optimizer(torch.optim.Optimizer):
             loads the frozen parameters itself, as with the base model of a LoRA adapter. A joiner then compares a
             sample of each with its donor's, and all peers compare them in full at the end of the run. Frozen
             parameters must not change during training.
+        buffers: The roles of buffers that change during training, such as
+            ``{"quantizer.*": "average", "queue": "local"}``. Each key is a name in the model's state_dict, in which
+            ``*`` matches any text, and the last key that matches applies. An "average" buffer must be float32, and is
+            averaged without outer momentum. A "local" buffer may differ between peers. By default, running statistics
+            are averaged, and any other buffer that changes causes a warning. All peers must choose the same roles.
 
     Raises:
         PeerError: If the model is unsupported or does not match the checkpoint, or if the swarm cannot be joined.
@@ -101,14 +109,18 @@ class Optimizer(torch.optim.Optimizer):
         observer: ModelObserver | None = None,
         offload: bool | Offload = False,
         share_frozen: bool = True,
+        buffers: BufferRoles | None = None,
     ) -> None:
-        check_supported(model, optimizer)
+        check_supported(model, optimizer, buffers)
         make_contiguous(model, optimizer)
         self._model = model
         self._inner = optimizer
         self._swarm = swarm.open()
         _warn_of_shared_thread(swarm)
-        self._weights = state_of(model).weights
+        self._weights = state_of(model, roles=buffers).weights
+        self._averaged_buffers = AveragedBuffers(model, self._weights)
+        is_leader = swarm.job is None or swarm.job.is_leader
+        self._batch_norm = BatchNormCheck(model, self._weights) if is_leader and swarm.run.exchange.non_iid else None
         self._has_warned = False
         self._recorded_losses: list[Tensor | float] = []
         self._recorded_work: int | None = None
@@ -118,7 +130,7 @@ class Optimizer(torch.optim.Optimizer):
         swarm.info.parameters = sum(each.numel() for each in model.parameters())
         if isinstance(offload, bool):
             offload = {"anchor": self._weights} if offload else {}
-        options = StepperOptions(eval_fn, private_eval_fn, observer, offload, share_frozen)
+        options = StepperOptions(eval_fn, private_eval_fn, observer, offload, share_frozen, buffers or {})
         try:
             self._stepper = _create_stepper(swarm, model, optimizer, options)
         except BaseException as error:
@@ -158,7 +170,12 @@ class Optimizer(torch.optim.Optimizer):
         if not (closure is None or callable(closure)) or (work or 0) < 0:
             raise ConfigError("step() expects a callable closure and work >= 0; pass the loss as step(loss=loss)")
         self._clearings = 0
+        self._averaged_buffers.reattach()
+        if closure is not None:
+            closure = partial(self._run_closure, closure)
         result = self._stepper.step(closure, *self._take_recorded(loss, work))
+        if self._batch_norm is not None:
+            self._batch_norm.check()
         if self._final_tensors is not None:
             copy_tensors(self._weights, self._final_tensors)
             if not self._has_warned:
@@ -176,6 +193,7 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             PeerError: If the peer has failed.
         """
+        self._averaged_buffers.reattach()
         self._stepper.poll()
         self._notice_end()
 
@@ -191,6 +209,7 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             PeerError: If the peer has failed.
         """
+        self._averaged_buffers.reattach()
         is_one_model = finish(self._swarm)
         self._load_guard.remove()
         return is_one_model
@@ -310,6 +329,11 @@ class Optimizer(torch.optim.Optimizer):
         check_supported(self._model, self._inner)
 
     # ------------------------------------------------------------------
+
+    def _run_closure(self, closure: Callable[[], Any]) -> Any:
+        result = closure()
+        self._averaged_buffers.reattach()
+        return result
 
     def _take_recorded(self, loss: Tensor | float | None, work: int | None) -> tuple[Tensor | float | None, int]:
         """Return the arguments of `step`, with the values from `record` as defaults."""

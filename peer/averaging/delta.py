@@ -19,8 +19,9 @@ from torch import Tensor
 
 from peer.averaging.codec import CODECS, ONE_BIT_CODECS, Buffer, Codec, Shape
 from peer.averaging.slices import Piece, partition
+from peer.replica.buffer_roles import is_statistic
 from peer.replica.scratch import Scratch
-from peer.replica.state import Tensors, is_out_of_memory, is_statistic
+from peer.replica.state import Tensors, is_out_of_memory
 
 MAX_BATCH = 2**21
 """Maximum number of elements in a batch. The codec needs about 50 bytes of temporary memory per element."""

@@ -78,9 +78,9 @@ class JobStepper:
         if is_sharded(model):
             from peer.distributed import mirror  # Importing FSDP2 takes a second.
 
-            self._mirror = mirror.MirroredModel(job, model, optimizer, options.share_frozen)
-        self._copies = self._mirror or ReplicatedModel(job, model, options.share_frozen)
-        self._own = state_of(model)
+            self._mirror = mirror.MirroredModel(job, model, optimizer, options.share_frozen, options.buffers)
+        self._copies = self._mirror or ReplicatedModel(job, model, options.share_frozen, options.buffers)
+        self._own = state_of(model, roles=options.buffers)
         self._per_rank: dict[str, Stateful] = {}
         self._collected: dict[str, Any] = {}
         self._is_loaded = True  # The leader has loaded a state that the followers do not have yet.
@@ -89,7 +89,7 @@ class JobStepper:
         self._steps_with_equal_losses = 0
         job.register(self._receive_progress, self._evaluate, self._gather_registered)
         functions = [name for name in ("eval_fn", "private_eval_fn") if getattr(options, name) is not None]
-        setup = shapes_of(self._own.weights), [functions, options.share_frozen]
+        setup = shapes_of(self._own.weights), [functions, options.share_frozen, dict(options.buffers)]
         # All ranks receive the saved objects now, because they disconnect at once if the run is already over.
         self._saved: dict[str, Any] = job.lead("peer.Optimizer()", partial(self._join, node), setup)
         if MODULES_KEY in self._saved and not job.is_leader:

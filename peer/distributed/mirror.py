@@ -20,6 +20,7 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from peer.distributed.job import Job
 from peer.distributed.replication import broadcast_tensor
 from peer.errors import ConfigError, OutOfMemory
+from peer.replica.buffer_roles import BufferRoles
 from peer.replica.fingerprinting import fold_frozen
 from peer.replica.frozen import MAX_TENSORS, sample_signs
 from peer.replica.model_checks import check_unchanged
@@ -36,6 +37,7 @@ class MirroredModel:
         model: A model to which ``fully_shard`` has been applied.
         optimizer: The optimizer of the shards.
         share_frozen: Whether the frozen parameters are mirrored too. They are kept on the CPU.
+        roles: The roles of the model's buffers. In the mirror, they are already part of the names.
 
     Attributes:
         module: A module without code that holds the mirror. On the followers, its tensors have no storage.
@@ -46,14 +48,16 @@ class MirroredModel:
         ConfigError: If the sharding is not supported, or if the leader has no room for the mirror.
     """
 
-    def __init__(self, job: Job, model: nn.Module, optimizer: torch.optim.Optimizer, share_frozen: bool) -> None:
+    def __init__(
+        self, job: Job, model: nn.Module, optimizer: torch.optim.Optimizer, share_frozen: bool, roles: BufferRoles
+    ) -> None:
         self._job = job
         self._model = model
         self._inner = optimizer
         self._sharded_modules = [each for each in model.modules() if isinstance(each, FSDPModule)]
         self._reshard()
         _check_sharding(model, job.size)
-        self._shards = state_of(model, share_frozen)
+        self._shards = state_of(model, share_frozen, roles)
         self._device = next(iter(self._shards.weights.values())).device
         self.module = _allocate_mirror(self._shards, self._device if job.is_leader else torch.device("meta"))
         self.state = _reorder(state_of(self.module), self._shards)

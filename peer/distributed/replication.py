@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from peer.distributed.job import LEADER, Job
+from peer.replica.buffer_roles import BufferRoles
 from peer.replica.state import can_overwrite, shapes_of, state_of
 
 
@@ -23,13 +24,14 @@ class ReplicatedModel:
         job: The job. Every rank must create this object.
         model: This rank's copy.
         share_frozen: Whether the leader's frozen parameters can be replaced by those of another peer.
+        roles: The roles of the model's buffers.
 
     Attributes:
         state: The tensors of this rank's copy.
     """
 
-    def __init__(self, job: Job, model: nn.Module, share_frozen: bool) -> None:
-        self.state = state_of(model, share_frozen)
+    def __init__(self, job: Job, model: nn.Module, share_frozen: bool, roles: BufferRoles) -> None:
+        self.state = state_of(model, share_frozen, roles)
         self._job = job
         self._device = next(iter(self.state.weights.values())).device
         job.register(self._broadcast)

@@ -19,6 +19,7 @@ from peer.integrations.options import Options
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from peer.optimizer import BufferRoles
     from peer.swarm import Swarm
 
 
@@ -30,6 +31,7 @@ def connect(
     eval_fn: Callable[[], Any] | None = None,
     share_frozen: bool | None = None,
     offload: bool = False,
+    buffers: BufferRoles | None = None,
 ) -> Swarm:
     """Make the next ``trainer.train()`` or ``trainer.fit()`` train in a swarm.
 
@@ -44,6 +46,7 @@ def connect(
         eval_fn: A replacement for the trainer's validation. See `peer.Optimizer`.
         share_frozen: See `peer.Optimizer`. Defaults to False for a peft model, and to True otherwise.
         offload: See `peer.Optimizer`.
+        buffers: See `peer.Optimizer`. The names are those in the trainer's model or in the ``LightningModule``.
 
     Returns:
         `swarm`, whose `Swarm.is_one_model` can be checked after training.
@@ -51,7 +54,7 @@ def connect(
     Raises:
         PeerError: If the trainer or one of its settings is not supported.
     """
-    options = Options(eval_batches, eval_fn, share_frozen, offload)
+    options = Options(eval_batches, eval_fn, share_frozen, offload, buffers)
     packages = {base.__module__.partition(".")[0] for base in type(trainer).__mro__ if base.__name__ == "Trainer"}
     if "transformers" in packages:
         from peer.integrations.transformers import connect_trainer

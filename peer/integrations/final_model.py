@@ -5,16 +5,17 @@ from __future__ import annotations
 from torch import nn
 
 from peer.errors import ConfigError
-from peer.optimizer import Optimizer
+from peer.optimizer import BufferRoles, Optimizer
 from peer.replica.state import hash_tensors, state_of
 
 
 class FinalModel:
     """Ends training, and notices if a callback changes the weights afterward."""
 
-    def __init__(self, opt: Optimizer, model: nn.Module) -> None:
+    def __init__(self, opt: Optimizer, model: nn.Module, roles: BufferRoles | None) -> None:
         self._opt = opt
         self._model = model
+        self._roles = roles
         self._hash: str | None = None
 
     def finish(self) -> None:
@@ -32,4 +33,4 @@ class FinalModel:
             )
 
     def _hash_weights(self) -> str:
-        return hash_tensors(state_of(self._model).weights)
+        return hash_tensors(state_of(self._model, roles=self._roles).weights)

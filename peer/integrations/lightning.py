@@ -77,7 +77,7 @@ class _Hooks:
         *others, last = trainer.optimizers
         eval_fn = self._options.eval_fn or _build_validation(trainer, module, self._options.eval_batches)
         self._opt = opt = self._options.wrap(reopen(self._swarm), module, last, eval_fn)
-        self._final = FinalModel(opt, module)
+        self._final = FinalModel(opt, module, self._options.buffers)
         self._changes.set(trainer, "optimizers", [*others, opt])
         for index, other in enumerate(others):
             opt.register_state(f"optimizer {index}", other)

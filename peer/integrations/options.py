@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from peer.optimizer import Optimizer
+from peer.optimizer import BufferRoles, Optimizer
 from peer.swarm import Swarm
 
 
@@ -21,6 +21,7 @@ class Options:
     eval_fn: Callable[[], Any] | None
     share_frozen: bool | None
     offload: bool
+    buffers: BufferRoles | None
 
     def wrap(
         self, swarm: Swarm, model: nn.Module, optimizer: torch.optim.Optimizer, eval_fn: Callable[[], Any] | None
@@ -31,4 +32,12 @@ class Options:
             if is_peft and weight.requires_grad:
                 weight.data = weight.data.float()
         share_frozen = not is_peft if self.share_frozen is None else self.share_frozen
-        return Optimizer(swarm, model, optimizer, eval_fn=eval_fn, offload=self.offload, share_frozen=share_frozen)
+        return Optimizer(
+            swarm,
+            model,
+            optimizer,
+            eval_fn=eval_fn,
+            offload=self.offload,
+            share_frozen=share_frozen,
+            buffers=self.buffers,
+        )

@@ -128,7 +128,7 @@ def _prepare(trainer: Any, swarm: Swarm, options: Options, changes: Changes) -> 
         logger.info("the trainer keeps its last %d checkpoints; set save_total_limit to keep more", SAVE_TOTAL_LIMIT)
     changes.set(trainer, "training_step", _record_steps(trainer, opt, swarm.run.unit))
     # The default callback must see the last step, so that it evaluates and saves the final model.
-    final = FinalModel(opt, trainer.model)
+    final = FinalModel(opt, trainer.model, options.buffers)
     trainer.callback_handler.callbacks.insert(0, callback := _FollowRun(trainer, swarm, opt, final, total_steps))
     changes.callback(trainer.remove_callback, callback)
     changes.set(args, "max_steps", UNLIMITED_STEPS)

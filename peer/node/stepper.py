@@ -13,6 +13,8 @@ from torch import Tensor, nn
 
 from peer.errors import ConfigError
 from peer.node.node import Node
+from peer.replica.buffer_checks import ConstantBuffers
+from peer.replica.buffer_roles import BufferRoles
 from peer.replica.checkpoints import checkpoint
 from peer.replica.frozen import sample_signs
 from peer.replica.model_checks import FrozenGuard, check_unchanged, make_contiguous
@@ -88,6 +90,7 @@ class StepperOptions:
     observer: ModelObserver | None
     offload: Offload
     share_frozen: bool
+    buffers: BufferRoles
 
 
 class Stepper:
@@ -117,10 +120,11 @@ class Stepper:
         self._initial_groups = [dict(group) for group in optimizer.param_groups]
         self._registered: dict[str, Stateful] = {}
         if state is None:
-            state = state_of(model, options.share_frozen)
+            state = state_of(model, options.share_frozen, options.buffers)
             state.unshared_signs = sample_signs(state.unshared)
         state.init_hash = hash_model(state)
         self._frozen_guard = FrozenGuard(model, state.fixed.keys())
+        self._constant_buffers = ConstantBuffers(state.buffers)
         self.replica = replica = Replica(node.run, state, optimizer, options.offload, peer_id=node.members.peer_id)
         replica.state_hooks.append(self._collect_extra_state)
         replica.load_hooks.append(self._repair_other_optimizers)
@@ -138,6 +142,7 @@ class Stepper:
         self.poll()
         self._step_began_s = runtime.monotonic()
         self._wait_for_next_step()  # The swarm's speed is estimated from the first step, so that is paced too.
+        self._constant_buffers.check(replica.revision)  # Some buffers change only in the first forward pass.
 
     def step(self, closure: Callable[[], Any] | None, loss: Tensor | float | None, work: int) -> Any:
         """Take an inner step if the peer may, end the round if it is over, and wait until the next step may begin."""
@@ -318,6 +323,7 @@ class Stepper:
         """Raise `ConfigError` if the script has added, moved or unfrozen a parameter, or changed a frozen one."""
         check_unchanged(self._model, self.replica.state.weights, self.replica.device)
         self._frozen_guard.check(self.replica.revision)
+        self._constant_buffers.check(self.replica.revision)
         with self.replica.lock.for_update():
             make_contiguous(self._model, self._inner)
 

@@ -127,7 +127,7 @@ def _explain(
     if frozen := [name for name, each in final.items() if own.fingerprint.frozen_distance(each) > MAX_FROZEN_DISTANCE]:
         return (
             f"the frozen parameters or buffers of {_name(frozen, names)} differ from this peer's. Load the same "
-            "values on all peers, or make these tensors trainable"
+            "values on all peers, and choose a role for each buffer that changes with peer.Optimizer(buffers=...)"
         )
     if unrelated := [name for name in final if others[name].init_hash != own.init_hash]:
         return (

@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from peer.replica.buffer_roles import is_statistic
 from peer.replica.orthogonalization import as_wide
 from peer.replica.state import Tensors, shapes_of
 
@@ -38,7 +39,7 @@ def basis_shapes(shapes: Mapping[str, Sequence[int]], rank: int) -> dict[str, tu
     """Return (p, r) for each weight that exchanges project. The rank r is at most p / 2."""
     found = {}
     for name, shape in shapes.items():
-        if rank and len(shape) >= 2 and not _EMBEDDING.search(name):
+        if rank and len(shape) >= 2 and not (_EMBEDDING.search(name) or is_statistic(name)):
             short, long = sorted((shape[0], math.prod(shape[1:])))
             if short >= MIN_SIDE and long <= MAX_ASPECT_RATIO * short:
                 found[name] = short, min(rank, short // 2, MAX_FACTOR // long)

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from peer.net.records.fingerprint import MAX_VALUE, SIZE, Projection
+from peer.replica.buffer_roles import may_differ
 from peer.replica.state import State
 
 WIDTH = 4093
@@ -27,13 +28,13 @@ CHUNK = SIZE * WIDTH
 
 
 def find_frozen(state: State) -> dict[str, Tensor]:
-    """Return the tensors that determine the model's output, but are not averaged."""
+    """Return the tensors that must be equal on all peers, but are not averaged."""
 
     def is_readable(tensor: Tensor) -> bool:
         return not tensor.is_meta and type(tensor.detach()) is type(torch.empty(0, device=tensor.device))
 
     tensors = {**state.fixed, **state.unshared, **state.buffers}
-    return {name: each for name, each in tensors.items() if is_readable(each) and "num_batches_tracked" not in name}
+    return {name: each for name, each in tensors.items() if is_readable(each) and not may_differ(name)}
 
 
 def project_weights(tensors: Mapping[str, Tensor]) -> Projection:

@@ -22,13 +22,23 @@ MAX_TENSORS = 4096
 
 def sample_values(tensors: Mapping[str, Tensor]) -> Tensors:
     """Return up to `SAMPLE_SIZE` evenly spaced elements of each dense floating-point tensor, as float32 on the CPU."""
-    samples = {}
-    for name, tensor in tensors.items():
-        is_plain = type(tensor.detach()) is type(torch.empty(0, device=tensor.device))
-        if is_plain and tensor.is_floating_point() and tensor.layout == torch.strided and not tensor.is_meta:
-            step = tensor.numel() // SAMPLE_SIZE | 1  # An odd step does not line up with the rows.
-            samples[name] = tensor.detach().reshape(-1)[::step][:SAMPLE_SIZE].to("cpu", torch.float32, copy=True)
-    return samples
+    return {
+        name: sample_tensor(tensor, SAMPLE_SIZE)[:SAMPLE_SIZE]
+        for name, tensor in tensors.items()
+        if is_dense(tensor) and tensor.is_floating_point()
+    }
+
+
+def is_dense(tensor: Tensor) -> bool:
+    """Return whether a tensor is an ordinary one with storage, as `sample_tensor` requires."""
+    is_plain = type(tensor.detach()) is type(torch.empty(0, device=tensor.device))
+    return is_plain and tensor.layout == torch.strided and not tensor.is_meta
+
+
+def sample_tensor(tensor: Tensor, size: int) -> Tensor:
+    """Return about `size` evenly spaced elements, and at most twice as many, as float32 on the CPU."""
+    step = tensor.numel() // size | 1  # An odd step does not line up with the rows.
+    return tensor.detach().reshape(-1)[::step].to("cpu", torch.float32, copy=True)
 
 
 def sample_signs(tensors: Mapping[str, Tensor]) -> dict[str, int]:
@@ -39,9 +49,7 @@ def sample_signs(tensors: Mapping[str, Tensor]) -> dict[str, int]:
     }
 
 
-def find_changed(before: Tensors, after: Tensors) -> str | None:
-    """Return the name of a tensor whose two results of `sample_values` differ, if there is one."""
-    for name in sorted(before.keys() & after.keys()):
-        if not torch.equal(before[name].nan_to_num(), after[name].nan_to_num()):
-            return name
-    return None
+def find_changed(before: Tensors, after: Tensors) -> list[str]:
+    """Return the sorted names of the tensors whose two samples differ."""
+    names = sorted(before.keys() & after.keys())
+    return [name for name in names if not torch.equal(before[name].nan_to_num(), after[name].nan_to_num())]

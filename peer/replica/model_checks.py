@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from peer.errors import ConfigError
+from peer.replica.buffer_roles import BufferRoles, strip_role
 from peer.replica.frozen import find_changed, sample_values
 from peer.replica.state import Tensors, state_of
 
@@ -19,15 +20,15 @@ _OWN_WEIGHTS = re.compile("ScheduleFree|Lookahead|MADGRAD|DAdaptAdaGrad|^Ranger"
 logger = logging.getLogger(__name__)
 
 
-def check_supported(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    """Raise `ConfigError` if the model or the optimizer is not supported."""
+def check_supported(model: nn.Module, optimizer: torch.optim.Optimizer, roles: BufferRoles | None = None) -> None:
+    """Raise `ConfigError` if the model, the optimizer or the role of a buffer is not supported."""
     if not isinstance(model, nn.Module) or not isinstance(optimizer, torch.optim.Optimizer):
         raise ConfigError("peer.Optimizer expects a Swarm, an nn.Module and a torch.optim.Optimizer, in that order")
     if wrappers := _module_classes(model) & {"FullyShardedDataParallel", "DeepSpeedEngine"}:
         raise ConfigError(f"{min(wrappers)} is not supported; use DistributedDataParallel, or FSDP2's fully_shard")
     if any(nn.parameter.is_lazy(each) or each.is_meta for each in model.parameters()):
         raise ConfigError("the model has uninitialized parameters; materialize them, or run one forward pass first")
-    state, known = state_of(model), set(model.parameters())
+    state, known = state_of(model, roles=roles), set(model.parameters())
     if not any(each.requires_grad for each in known):
         raise ConfigError("the model has no trainable parameters; set requires_grad on at least one")
     if any(each not in known for group in optimizer.param_groups for each in group["params"]):
@@ -48,7 +49,9 @@ def check_supported(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
             raise ConfigError(f"'{name}' must be float32, but got {weight.dtype}; use model.float() and autocast")
     for name, buffer in state.buffers.items():
         if not _survives_float32(buffer):
-            raise ConfigError(f"buffer '{name}' cannot be sent as float32; register it with persistent=False")
+            raise ConfigError(
+                f"buffer '{strip_role(name)}' cannot be sent as float32; register it with persistent=False"
+            )
 
 
 def is_sharded(model: nn.Module) -> bool:
@@ -87,6 +90,8 @@ def _survives_float32(buffer: Tensor) -> bool:
 def check_unchanged(model: nn.Module, weights: Tensors, device: torch.device) -> None:
     """Raise `ConfigError` unless the model's trainable parameters are still among `weights`, on the same device."""
     for name, weight in state_of(model).weights.items():
+        if not isinstance(weight, nn.Parameter):  # `AveragedBuffers` looks after the others.
+            continue
         if weight is not weights.get(name) or weight.device != device:
             raise ConfigError(
                 f"'{name}' was added, unfrozen or moved after peer.Optimizer was created, so it is not averaged; make "
@@ -111,10 +116,10 @@ class FrozenGuard:
         sample = sample_values(
             {name: each for name, each in state_of(self._model).fixed.items() if name in self._names}
         )
-        if revision == self._revision and (name := find_changed(self._sample, sample)):
+        if revision == self._revision and (names := find_changed(self._sample, sample)):
             raise ConfigError(
-                f"the frozen parameter '{name}' changes during training, so it would differ between peers; keep a "
-                "copy such as an EMA teacher outside the model that you pass to peer.Optimizer, and save it with "
+                f"the frozen parameter '{names[0]}' changes during training, so it would differ between peers; keep "
+                "a copy such as an EMA teacher outside the model that you pass to peer.Optimizer, and save it with "
                 "opt.register_state()"
             )
         self._revision = revision

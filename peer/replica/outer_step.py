@@ -26,10 +26,11 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
+from peer.replica.buffer_roles import is_statistic
 from peer.replica.orthogonalization import as_tall, batch_by_shape, is_hidden_matrix, orthogonalize
 from peer.replica.precision import matmul_dtype
 from peer.replica.scratch import Scratch
-from peer.replica.state import State, SuppressOutOfMemory, is_statistic, l2_norm
+from peer.replica.state import State, SuppressOutOfMemory, l2_norm
 
 
 def momentum_of(optimizer: torch.optim.Optimizer) -> float:
@@ -61,7 +62,8 @@ def outer_step(
     scratch = scratch or Scratch(state.weights)
     momentum = (1 - 1 / gain) * rate
     remaining = dict(state.weights)
-    hidden = {name: each for name, each in remaining.items() if is_hidden_matrix(name, each.shape) and each.numel()}
+    trained = {name: each for name, each in remaining.items() if not is_statistic(name)}
+    hidden = {name: each for name, each in trained.items() if is_hidden_matrix(name, each.shape) and each.numel()}
     skipped = 0
     for names in batch_by_shape(hidden if orthogonalized and momentum else {}):
         weights = [state.weights[name] for name in names]

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from peer.errors import OutOfMemory
 from peer.net.records.validation import Validation
 from peer.net.records.work_counter import WorkCounter
+from peer.replica.buffer_roles import BufferRoles, add_roles, describe_other_role, is_statistic
 
 Tensors = dict[str, Tensor]
 """Mapping from parameter names to tensors, in the order in which the model defines them."""
@@ -40,7 +41,7 @@ class State:
     The anchor and the optimizer state may be offloaded to the CPU.
 
     Attributes:
-        weights: The averaged tensors (trainable parameters and running statistics). These are the model's own float32
+        weights: The averaged tensors (trainable parameters and averaged buffers). These are the model's own float32
             tensors, not copies.
         anchor: A trailing average of the weights, which is the state of the outer optimizer
             (see `peer.replica.outer_step`).
@@ -98,7 +99,7 @@ class State:
 
     @property
     def model_tensors(self) -> Tensors:
-        """All parameters and buffers, keyed by their names in the model's state_dict."""
+        """All parameters and buffers, keyed by their names in the model's state_dict and any chosen role."""
         return {**self.weights, **self.fixed, **self.buffers}
 
     @property
@@ -127,10 +128,14 @@ class _LiveBuffers(Mapping[str, Tensor]):
         return len(self._names)
 
 
-def state_of(model: nn.Module, with_frozen: bool = True) -> State:
+def state_of(model: nn.Module, with_frozen: bool = True, roles: BufferRoles | None = None) -> State:
     """Return a `State` that holds references to a model's tensors.
 
-    Tied parameters appear once. The names do not depend on DDP, torch.compile and activation checkpointing.
+    Tied parameters appear once. The names do not depend on DDP, torch.compile and activation checkpointing. Those of
+    buffers include the roles that the script has chosen (see `peer.replica.buffer_roles`).
+
+    Raises:
+        ConfigError: If `roles` does not suit the model.
     """
     ddp_paths = [name for name, each in model.named_modules() if isinstance(each, nn.parallel.DistributedDataParallel)]
 
@@ -143,6 +148,8 @@ def state_of(model: nn.Module, with_frozen: bool = True) -> State:
 
     persistent = {unwrap(name) for name in model.state_dict(keep_vars=True)}
     paths = {unwrap(name): name for name, _ in model.named_buffers() if unwrap(name) in persistent}
+    names = add_roles(_LiveBuffers(model, paths), roles or {})
+    paths = {names[name]: path for name, path in paths.items()}
     buffers = _LiveBuffers(model, paths)
     parameters = {unwrap(name): each for name, each in model.named_parameters()}
     weights: Tensors = {name: each for name, each in parameters.items() if each.requires_grad}
@@ -154,14 +161,6 @@ def state_of(model: nn.Module, with_frozen: bool = True) -> State:
         buffers=_LiveBuffers(model, {name: path for name, path in paths.items() if name not in weights}),
         unshared={} if with_frozen else frozen,
     )
-
-
-def is_statistic(name: str) -> bool:
-    """Return whether a tensor is a running statistic of a normalization layer.
-
-    Running statistics are averaged between peers, but outer momentum is not applied to them.
-    """
-    return name.endswith(("running_mean", "running_var"))
 
 
 def hash_model(state: State) -> str:
@@ -218,7 +217,9 @@ def describe_mismatch(own: Mapping[str, tuple[int, ...]], other: Mapping[str, tu
     """Describe the first difference in parameter names or shapes between two models, or return "" if they match."""
     for name in (*own, *other):
         if own.get(name) != other.get(name):
-            return f"{name[:200]!a} is {own.get(name, 'absent')} here, but {str(other.get(name, 'absent'))[:50]} there"
+            return describe_other_role(own, other) or (
+                f"{name[:200]!a} is {own.get(name, 'absent')} here, but {str(other.get(name, 'absent'))[:50]} there"
+            )
     return ""
 
 

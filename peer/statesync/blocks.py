@@ -18,7 +18,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from peer.replica.state import State, is_statistic, shapes_of
+from peer.replica.buffer_roles import is_statistic
+from peer.replica.state import State, shapes_of
 from peer.statesync.quantization import dequantize, quantize, quantized_bytes
 
 BLOCK_ELEMENTS = 2**18

@@ -16,6 +16,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
 
 from torch import Tensor
 
@@ -25,11 +26,12 @@ from peer.net.records.liveness import LIFE_S
 from peer.net.records.summary import CLEAR_MARGIN
 from peer.net.records.validation import with_margin
 from peer.replica.auxiliary import AuxiliaryReplica, Fallback
+from peer.replica.buffer_roles import is_local, is_statistic
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.checkpoints.checkpointer import Checkpointer
 from peer.replica.loss_monitor import ValidationMonitor
 from peer.replica.outer_step import reset_to_anchor
-from peer.replica.state import State, describe_mismatch, is_statistic, shapes_of
+from peer.replica.state import State, describe_mismatch, shapes_of
 from peer.replica.temporary_copy import temporary_copy
 from peer.replica.validator import Validator
 from peer.run.amendment import Rollback
@@ -288,6 +290,7 @@ class StateReplacer:
         own = view.counter
         state.counter = state.counter.limit(self._find_max_tokens(challenger.group))
         try:
+            state = self._choose_local_buffers(state, cancelled)
             losses = self._measure(state, cancelled)
             decision = self._decide(challenger, own.count_missing(state.counter), losses, is_confirmed)
             if not decision.replaces:
@@ -313,6 +316,24 @@ class StateReplacer:
     def _measure_untrained(self, cancelled: Callable[[], bool]) -> None:
         with suppress(OutOfMemory):
             self._untrained_loss = self._validator.measure_privately({}, cancelled) or -math.inf
+
+    def _choose_local_buffers(self, state: State, cancelled: Callable[[], bool]) -> State:
+        """Return a downloaded state without its local buffers, so that this peer keeps its own, if those are usable.
+
+        They are not if this peer has never trained, if they belong to an unrelated or a ruined model, or if they are so
+        outdated that the donor's give a lower loss.
+        """
+        own = self.replica.state
+        shared = {name: each for name, each in state.buffers.items() if not is_local(name)}
+        is_related = (state.init_hash, state.generation) == (own.init_hash, own.generation)
+        is_trained = own.step and self.replica.weights_status == "trained"
+        if len(shared) == len(state.buffers) or not (is_related and is_trained and own.is_finite):
+            return state
+        without_local = replace(state, buffers=shared)
+        with_own = self._validator.measure_privately(without_local.model_tensors, cancelled)
+        with_donors = self._validator.measure_privately(state.model_tensors, cancelled)
+        is_outdated = with_own is not None and with_donors is not None and with_donors < with_own
+        return state if is_outdated else without_local
 
     def _measure(self, state: State, cancelled: Callable[[], bool]) -> Losses | None:
         """Return the losses of this peer's model and of a downloaded one, or None if there is no data."""

@@ -1,7 +1,7 @@
 """A training script that runs as a plain peer, with DDP or with FSDP2. Every shape trains on the same total batch.
 
-The model has tied embeddings, shards of unequal sizes and an empty shard. Each rank saves its whole final model to
-HOME.RANK.safetensors.
+The model has tied embeddings, shards of unequal sizes, an empty shard, and buffers of each role. Each rank saves its
+whole final model to HOME.RANK.safetensors.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
 import peer
+from peer.optimizer import BufferRoles
 
 VOCABULARY, WIDTH, BATCH = 31, 16, 24
 
@@ -58,10 +59,15 @@ class Model(nn.Module):
         torch.manual_seed(seed)  # A joiner has to receive the following tensors.
         nn.init.normal_(self.head.weight, std=0.3)
         self.offset = nn.Buffer(torch.randn(WIDTH) / 10)
+        self.mean: Tensor = nn.Buffer(torch.zeros(WIDTH))
+        self.calls: Tensor = nn.Buffer(torch.zeros(()))
         if not args.adapter:
             self.scale = nn.Parameter(1 + torch.rand(WIDTH), requires_grad=False)
 
     def forward(self, x: Tensor) -> Tensor:
+        if self.training:
+            self.mean = self.mean.lerp(self.embedding.weight.detach().mean(dim=0), 0.1)
+            self.calls += 1e-4  # It differs between peers, whose final models are compared.
         logits: Tensor = self.head(self.blocks(self.embedding(x) + self.offset) * getattr(self, "scale", 1))
         return logits
 
@@ -110,7 +116,10 @@ if args.shape == "fsdp":
 
 optimizer_class = peer.LoRDO if args.lordo else torch.optim.AdamW
 inner = optimizer_class([each for each in model.parameters() if each.requires_grad], lr=0.01)
-opt = peer.Optimizer(swarm, wrapped, inner, eval_fn=lambda: loss_of(-1, rank), share_frozen=not args.adapter)
+roles: BufferRoles = {"mean": "average", "calls": "local"}
+opt = peer.Optimizer(
+    swarm, wrapped, inner, eval_fn=lambda: loss_of(-1, rank), share_frozen=not args.adapter, buffers=roles
+)
 opt.register_state("data", batches := Batches(rank))
 while not opt.finished:
     batches.state["step"] += 1

@@ -65,6 +65,33 @@ def test_a_loaded_state_equals_the_saved_one_in_every_part() -> None:
     assert changes.called
 
 
+@pytest.mark.parametrize(
+    ("steps", "init_hash", "own_value", "best_value", "kept"),
+    [
+        (1, "a", 5.0, None, 5.0),
+        (1, "a", 5.0, 5.5, 5.0),
+        (1, "a", 5.0, 6.5, 7.0),  # The donor's values give a lower loss.
+        (0, "a", 5.0, None, 7.0),
+        (1, "b", 5.0, None, 7.0),
+        (1, "a", torch.nan, None, 7.0),
+    ],
+)
+def test_a_peer_that_adopts_a_model_keeps_its_local_buffers_if_they_are_usable(
+    steps: int, init_hash: str, own_value: float, best_value: float | None, kept: float
+) -> None:
+    own, donor = trained_replica(2.0, steps, init_hash), trained_replica(1.0, 3)
+    claim(donor, 8, 800)
+    buffers = own.state.buffers = {"mean@local": torch.tensor(own_value), "mask": torch.zeros(1)}
+    donor.state.buffers = {"mean@local": torch.tensor(7.0), "mask": torch.ones(1)}
+
+    def loss() -> torch.Tensor:
+        return own.state.weights["w"].sum() + (buffers["mean@local"] - (best_value or 0.0)).abs()
+
+    replacer = StateReplacer(Validator(own, loss if best_value else None, lambda _: None), HOME, lambda _: None)
+    assert replacer.consider(donor.capture(), AHEAD).replaces
+    assert (float(buffers["mean@local"]), float(buffers["mask"])) == (kept, 1.0)
+
+
 def test_a_state_without_an_optimizer_resets_the_optimizer() -> None:
     replica = trained_replica(1.0, 3)
     replica.load_state(replace(trained_replica(2.0, 1).capture(), inner={}))
