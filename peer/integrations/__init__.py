@@ -29,6 +29,7 @@ def connect(
     *,
     eval_batches: int = 8,
     eval_fn: Callable[[], Any] | None = None,
+    work_fn: Callable[[Any], int] | None = None,
     share_frozen: bool | None = None,
     offload: bool = False,
     buffers: BufferRoles | None = None,
@@ -44,6 +45,8 @@ def connect(
         swarm: A swarm that has no optimizer yet. It is opened and closed by the trainer, unless it is already open.
         eval_batches: Number of the trainer's validation batches on which models are compared, or 0 to use none.
         eval_fn: A replacement for the trainer's validation. See `peer.Optimizer`.
+        work_fn: A function that returns the size of a training batch in `Run.unit`. It is needed only for batches whose
+            tokens or samples cannot be counted otherwise.
         share_frozen: See `peer.Optimizer`. Defaults to False for a peft model, and to True otherwise.
         offload: See `peer.Optimizer`.
         buffers: See `peer.Optimizer`. The names are those in the trainer's model or in the ``LightningModule``.
@@ -54,7 +57,7 @@ def connect(
     Raises:
         PeerError: If the trainer or one of its settings is not supported.
     """
-    options = Options(eval_batches, eval_fn, share_frozen, offload, buffers)
+    options = Options(eval_batches, eval_fn, work_fn, share_frozen, offload, buffers)
     packages = {base.__module__.partition(".")[0] for base in type(trainer).__mro__ if base.__name__ == "Trainer"}
     if "transformers" in packages:
         from peer.integrations.transformers import connect_trainer

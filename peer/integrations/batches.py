@@ -1,4 +1,4 @@
-"""What the integrations derive from a trainer's batches: the validation loss, the work, and the order."""
+"""What the integrations derive from a trainer's batches: the validation loss and the order."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class BatchValidation:
     def __init__(self, loader: Iterable[Any], count: int, loss_of: Callable[[Any], Tensor | float]) -> None:
         self.batches = list(islice(loader, count))
         self._loss_of = loss_of
-        tensors = {str(index): each for index, each in enumerate(_find_tensors(self.batches))}
+        tensors = {str(index): each for index, each in enumerate(find_tensors(self.batches))}
         if tensors:
             if (ranks := find_rank()[1]) > 1:  # The loss of a job also covers the batches of its other ranks.
                 tensors["ranks"] = torch.tensor(ranks)
@@ -35,22 +35,6 @@ class BatchValidation:
 
     def __call__(self) -> Iterator[Tensor | float]:
         return map(self._loss_of, self.batches)
-
-
-def count_work(batch: Any, unit: str, sequences_per_sample: int = 1) -> int | None:
-    """Return the size of a batch in tokens if `unit` is "tokens", None if it is "steps", and in samples otherwise."""
-    if unit == "steps":
-        return None
-    fields = batch if isinstance(batch, Mapping) else {}
-    if unit == "tokens" and fields.get("attention_mask") is not None:
-        return int(fields["attention_mask"].sum())
-    first = next((each for each in _find_tensors(fields.get("input_ids", batch)) if each.ndim), None)
-    if first is None:
-        return None
-    if unit == "tokens":
-        return first.numel()
-    is_packed = fields.get("attention_mask") is None and fields.get("position_ids") is not None
-    return (int((fields["position_ids"] == 0).sum()) if is_packed else len(first)) // sequences_per_sample
 
 
 def warn_of_fixed_order(loader: Any) -> None:
@@ -65,9 +49,10 @@ def warn_of_fixed_order(loader: Any) -> None:
         )
 
 
-def _find_tensors(value: Any) -> Iterator[Tensor]:
+def find_tensors(value: Any) -> Iterator[Tensor]:
+    """Yield the tensors in nested dicts, lists and tuples."""
     if isinstance(value, Tensor):
         yield value
     elif isinstance(value, Mapping | list | tuple):
         for each in value.values() if isinstance(value, Mapping) else value:
-            yield from _find_tensors(each)
+            yield from find_tensors(each)

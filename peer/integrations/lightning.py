@@ -18,10 +18,11 @@ from torch import Tensor
 from torch.utils.data import DistributedSampler
 
 from peer.errors import ConfigError
-from peer.integrations.batches import BatchValidation, count_work, warn_of_fixed_order
+from peer.integrations.batches import BatchValidation, warn_of_fixed_order
 from peer.integrations.changes import Changes
 from peer.integrations.final_model import FinalModel
 from peer.integrations.options import Options
+from peer.integrations.work import count_work
 from peer.optimizer import Optimizer
 from peer.sampler import derive_seed
 from peer.scheduler import Scheduler, can_follow
@@ -119,7 +120,8 @@ class _Hooks:
                 iter(loop._data_fetcher)  # It may have fetched batches already.
 
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, batch_index: int) -> None:
-        self._opt.record(work=count_work(batch, self._swarm.run.unit))
+        work_fn = self._options.work_fn
+        self._opt.record(work=work_fn(batch) if work_fn else count_work(batch, self._swarm.run.unit))
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, batch_index: int) -> None:
         # This loss is reported with the next step. Earlier hooks see it only after a GradScaler has scaled it.

@@ -19,6 +19,7 @@ class Options:
 
     eval_batches: int
     eval_fn: Callable[[], Any] | None
+    work_fn: Callable[[Any], int] | None
     share_frozen: bool | None
     offload: bool
     buffers: BufferRoles | None

@@ -13,10 +13,11 @@ from transformers import ProgressCallback, TrainerCallback, set_seed
 from transformers.trainer_utils import has_length
 
 from peer.errors import ConfigError
-from peer.integrations.batches import BatchValidation, count_work
+from peer.integrations.batches import BatchValidation
 from peer.integrations.changes import Changes
 from peer.integrations.final_model import FinalModel
 from peer.integrations.options import Options
+from peer.integrations.work import count_work
 from peer.optimizer import Optimizer
 from peer.sampler import derive_seed
 from peer.scheduler import Scheduler, can_follow
@@ -126,7 +127,7 @@ def _prepare(trainer: Any, swarm: Swarm, options: Options, changes: Changes) -> 
     if args.save_total_limit is None and args.save_strategy != "no":
         changes.set(args, "save_total_limit", SAVE_TOTAL_LIMIT)
         logger.info("the trainer keeps its last %d checkpoints; set save_total_limit to keep more", SAVE_TOTAL_LIMIT)
-    changes.set(trainer, "training_step", _record_steps(trainer, opt, swarm.run.unit))
+    changes.set(trainer, "training_step", _record_steps(trainer, opt, swarm.run.unit, options.work_fn))
     # The default callback must see the last step, so that it evaluates and saves the final model.
     final = FinalModel(opt, trainer.model, options.buffers)
     trainer.callback_handler.callbacks.insert(0, callback := _FollowRun(trainer, swarm, opt, final, total_steps))
@@ -171,18 +172,25 @@ def _build_validation(trainer: Any, count: int) -> BatchValidation | None:
     return validation
 
 
-def _record_steps(trainer: Any, opt: Optimizer, unit: str) -> Callable[..., Tensor]:
+def _record_steps(
+    trainer: Any, opt: Optimizer, unit: str, work_fn: Callable[[Any], int] | None
+) -> Callable[..., Tensor]:
     training_step = trainer.training_step
     kind = _find_kind(trainer)
 
+    def count_inputs(inputs: Any) -> int | None:
+        if work_fn is not None:
+            return work_fn(inputs)
+        if kind in GENERATING:
+            return None if unit == "steps" else int(trainer.args.per_device_train_batch_size)
+        return count_work(inputs, unit, sequences_per_sample=2 if kind in PAIRED else 1)
+
     def recorded_step(model: Any, inputs: Any, *arguments: Any, **options: Any) -> Tensor:
-        work = count_work(inputs, unit, sequences_per_sample=2 if kind in PAIRED else 1)
+        work = count_inputs(inputs)  # The step may remove the labels.
         seen_tokens = trainer.state.num_input_tokens_seen
         loss: Tensor = training_step(model, inputs, *arguments, **options)
-        if kind in GENERATING and unit == "tokens":  # One step generates the completions for several.
+        if kind in GENERATING and unit == "tokens" and work_fn is None:  # One step generates for several.
             work = (trainer.state.num_input_tokens_seen - seen_tokens) // trainer.args.world_size
-        elif kind in GENERATING and unit != "steps":
-            work = trainer.args.per_device_train_batch_size
         opt.record(loss * trainer.current_gradient_accumulation_steps, work)
         return loss
 

@@ -200,6 +200,18 @@ def test_transformers_trains_with_a_restart_as_it_does_without_a_swarm(tmp_path:
 
 
 @pytest.mark.slow
+def test_a_trainer_passes_on_the_roles_of_buffers_and_the_count_of_work(tmp_path: Path) -> None:
+    trainer = make_trainer(tmp_path)
+    trainer.model.register_buffer("seen", torch.zeros(1))
+    swarm = make_swarm(tmp_path / "home", records := list[Any]())
+    peer.integrations.connect(trainer, swarm, buffers={"seen": "average"}, work_fn=lambda batch: 7)
+    trainer.train()
+    loaded = checkpoint.load(tmp_path / "home", swarm.run.run_id)
+    assert loaded and "seen@average" in loaded.state.weights
+    assert values(records, "round", "tokens") == [7 * 4] * 4
+
+
+@pytest.mark.slow
 def test_a_connected_trainer_does_not_fill_the_disk(tmp_path: Path) -> None:
     trainer = make_trainer(tmp_path, save_steps=1)
     peer.integrations.connect(trainer, make_swarm(tmp_path / "home", []))
