@@ -30,9 +30,9 @@ is_test = torch.arange(len(labels)) % 5 == 0
 is_own = ~is_test & torch.isin(labels, torch.tensor([int(digit) for digit in args.classes]))
 dataset = TensorDataset(images[is_own], labels[is_own])
 
-model = nn.Sequential(
-    *(nn.Conv2d(1, 16, 3, padding=1), nn.BatchNorm2d(16), nn.ReLU()),
-    *(nn.Conv2d(16, 32, 3, padding=1), nn.BatchNorm2d(32), nn.ReLU()),
+model = nn.Sequential(  # The averaged statistics of BatchNorm might fit none of the peers' classes.
+    *(nn.Conv2d(1, 16, 3, padding=1), nn.GroupNorm(4, 16), nn.ReLU()),
+    *(nn.Conv2d(16, 32, 3, padding=1), nn.GroupNorm(4, 32), nn.ReLU()),
     *(nn.MaxPool2d(2), nn.Flatten(), nn.Linear(32 * 4 * 4, 10)),
 )
 
