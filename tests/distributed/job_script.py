@@ -67,7 +67,7 @@ class Model(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         if self.training:
             self.mean = self.mean.lerp(self.embedding.weight.detach().mean(dim=0), 0.1)
-            self.calls += 1e-4  # It differs between peers, whose final models are compared.
+            self.calls += 1e-5  # It differs between peers, whose final models are compared.
         logits: Tensor = self.head(self.blocks(self.embedding(x) + self.offset) * getattr(self, "scale", 1))
         return logits
 
