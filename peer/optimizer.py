@@ -29,6 +29,7 @@ from peer.replica.model_checks import (
 from peer.replica.replica import Offload
 from peer.replica.state import Tensors, all_finite, copy_tensors, state_of
 from peer.replica.validator import EvalFn, ModelObserver
+from peer.run.definition import OuterConfig
 from peer.swarm import AsyncSwarm, Swarm, abort, finish
 from peer.system import runtime
 from peer.system.profiling import profiled
@@ -140,6 +141,8 @@ class Optimizer(torch.optim.Optimizer):
             optimizer.update_interval = None  # Its bases now follow the local update of each round.
         self._load_guard = LoadGuard(model, lambda: not self.finished)
         self._notice_end()
+        if is_leader:
+            _warn_of_other_optimizers(self._weights, optimizer, swarm.run.outer)
         if swarm.has_run_ended:
             logger.info("the run is complete, so this peer takes no steps; to start a new run, use a new home")
 
@@ -370,6 +373,18 @@ def _create_stepper(
             "start the script with torchrun"
         )
     return Stepper(swarm.node, model, optimizer, options)
+
+
+def _warn_of_other_optimizers(weights: Tensors, optimizer: torch.optim.Optimizer, outer: OuterConfig) -> None:
+    """Name the settings for adversarial training if the script seems to have a second optimizer, as a GAN does."""
+    wrapped = {each for group in optimizer.param_groups for each in group["params"]}
+    others = [name for name, each in weights.items() if each.requires_grad and each not in wrapped]
+    if others and (outer.gain != 1 or outer.max_lr_scale != 1):
+        logger.warning(
+            f"the wrapped optimizer does not train '{others[0]}'. If another optimizer trains it adversarially, as in "
+            "a GAN, the swarm's larger steps can make the model collapse; pass "
+            "outer=peer.OuterConfig(gain=1, max_lr_scale=1) to peer.Run. If nothing trains it, freeze it"
+        )
 
 
 def _warn_of_shared_thread(swarm: Swarm) -> None:
