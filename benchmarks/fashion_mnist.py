@@ -178,20 +178,25 @@ class Task:
 # ------------------------------------------------------------------ methods
 
 
-def train_fedavg(task: Task) -> dict[str, Any]:
-    """Run FedAvg as Flower does: steps and weights are proportional to a client's data, and each round resets SGD."""
+def train_fedavg(task: Task, keeps_momentum: bool = False) -> dict[str, Any]:
+    """Run FedAvg, in which a client's steps and weight are proportional to its data.
+
+    Flower resets the momentum in each round. That is negligible in its long rounds, but slows down short ones.
+    """
+    models = [deepcopy(task.initial) for _ in range(PEERS)]
+    optimizers = [create_sgd(model) for model in models]
     batches = [task.batches(number) for number in range(PEERS)]
     steps = [task.round_steps(len(share)) for share in task.shares]
     weights = flatten(task.initial)
     curve = []
     for round in range(1, ROUNDS + 1):
         mean = torch.zeros_like(weights)
-        for share, own_batches, own_steps in zip(task.shares, batches, steps, strict=True):
-            model = task.model_of(weights)
-            sgd = create_sgd(model)
-            for batch in islice(own_batches, own_steps):
+        for number, model in enumerate(models):
+            vector_to_parameters(weights.clone(), model.parameters())
+            sgd = optimizers[number] if keeps_momentum else create_sgd(model)
+            for batch in islice(batches[number], steps[number]):
                 take_step(model, sgd, batch.loss(model))
-            mean += len(share) / task.size * flatten(model)
+            mean += len(task.shares[number]) / task.size * flatten(model)
         weights = mean
         if round % PROGRESS_ROUNDS == 0:
             curve.append(task.measure_progress(round, weights))
@@ -272,6 +277,9 @@ def measure(options: Namespace, folder: Path) -> Report:
         name = SPLITS[split]
         shares = [train[each] for each in split_rows(train.labels, split)]
         task = Task(initial, shares, test, options.epochs, options.seed)
+        if options.keep_momentum:
+            rows.append({"split": name, "method": "FedAvg, momentum kept", **train_fedavg(task, keeps_momentum=True)})
+            continue
         log(f"{name}: peerloom")
         swarm = run_virtual(train_swarm(task, define_run(task, split, options), folder / split), options.seed)
         log(f"{name}: FedAvg")
@@ -301,5 +309,6 @@ if __name__ == "__main__":
     parser.add_argument("--epochs", type=float, default=6.4, help=f"Flower trains for {PUBLISHED_EPOCHS}")
     parser.add_argument("--exchanges", type=int, default=6, help="maximum number of exchanges per peer and round")
     parser.add_argument("--gain", type=float, help="a fixed gain instead of the automatic one")
+    parser.add_argument("--keep-momentum", action="store_true", help="run only FedAvg, without resetting the momentum")
     parser.add_argument("--seed", type=int, default=0, help="seed of the initial weights, the batches and the swarm")
     run_benchmark(parser, measure)
