@@ -122,6 +122,13 @@ def _experiments(runs: Sequence[Row]) -> str:
     return markdown(columns, rows)
 
 
+def federated(report: Result, control: Result) -> str:
+    """Return the table of fashion_mnist.py with the rows of `--keep-momentum` before the published ones."""
+    splits = [row["split"] for row in report["rows"]]
+    rows = sorted([*report["rows"], *control["rows"]], key=lambda row: (splits.index(row["split"]), row["epochs"]))
+    return table({**report, "rows": rows})
+
+
 def projection(comparison: Result) -> str:
     """Return one row for each pair of runs in projection.toml, the first of which has no projection."""
     columns = {
@@ -327,6 +334,7 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "grid": grid,
     "gasloc": gasloc,
     "lordo": lordo,
+    "federated": federated,
     "projection": projection,
     "speedups": speedups,
     "speedup_chart": speedup_chart,
