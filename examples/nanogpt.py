@@ -20,7 +20,7 @@ import peer
 
 LAYERS, HEADS, WIDTH, CONTEXT = 4, 4, 128, 64
 BATCH = 12
-LR = 1e-3
+LR = 4e-3  # tuned for one machine; nanoGPT uses 1e-3
 WARMUP = 0.05  # fraction of the run
 
 # ---------------------------------------------------------------- the recipe, which knows nothing of peerloom
@@ -136,7 +136,8 @@ def main() -> None:
         command = [sys.executable, __file__, "--lr", str(args.lr), "--link", swarm.link, "--home"]
         others = [subprocess.Popen([*command, home / f"peer-{number}"]) for number in range(1, args.peers)]
         is_final = train(swarm, model, args.lr)
-    if any([each.wait() for each in others]) or not is_final:
+    statuses = [each.wait() for each in others]
+    if any(statuses) or not is_final:
         sys.exit("this model is not known to be the swarm's final model; run the command again")
     print(f"validation loss: {measure_validation_loss(model):.3f}")
 
