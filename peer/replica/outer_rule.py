@@ -50,6 +50,19 @@ RESPONSE_PER_SWEEP = 0.25
 MIN_ERROR, MAX_ERROR = 0.25, 2.0
 """In each sweep, f is multiplied by this power of target / divergence. The ratio is limited to this range."""
 
+AUTO_MAX_LR_SCALE = 3.0
+"""The automatic `OuterConfig.max_lr_scale` of an optimizer that normalizes its updates.
+
+A script may be fine-tuning, so this is the limit that was measured for that, instead of the higher one for pretraining.
+"""
+
+AUTO_WARMUP_SHARE = 0.4
+"""Fraction of the run during which the automatic limit rises from 1 to `AUTO_MAX_LR_SCALE`.
+
+Early in training, all batches give nearly the same gradient, so averaging them does not permit larger steps yet
+(McCandlish et al., arXiv:1812.06162). The divergence does not show this, because the peers then move together.
+"""
+
 MAX_SPEED_RATIO = 4.0
 """A peer raises its learning rate to match at most this multiple of the top speed outside the fastest quarter of peers.
 
@@ -129,7 +142,9 @@ class Conditions:
         sweep_steps: Time in which this peer exchanges the whole model once. Infinite if it does not exchange.
         round_steps: Length of a round.
         run_steps: Length of the run.
+        completed: The completed fraction of the run, from 0 to 1.
         inner_momentum: Momentum factor (or β₁) of the inner optimizer.
+        is_normalized: Whether the inner optimizer normalizes its updates, as Adam does.
         divergence: The median divergence from recent partners, or None if it has not been measured.
         step_work: Amount of data in one step, in `Run.unit`.
         tuned_step_work: See `Run.tuned_step_work`.
@@ -139,7 +154,9 @@ class Conditions:
     sweep_steps: float
     round_steps: float
     run_steps: float
+    completed: float = 1.0
     inner_momentum: float = 0.0
+    is_normalized: bool = False
     divergence: float | None = None
     step_work: float = 1.0
     tuned_step_work: float = math.inf
@@ -184,7 +201,8 @@ def adapt(config: OuterConfig, previous: OuterSettings, conditions: Conditions) 
     speeds = SwarmSpeeds() if conditions.is_alone else conditions.speeds
     lag_steps = _lag_steps(config, conditions)
     min_gain, max_gain = _gain_range(config, speeds, conditions.run_steps / lag_steps)
-    max_scale = min(config.max_lr_scale, max(1.0, speeds.growth / min_gain))
+    max_lr_scale = _max_lr_scale(config, conditions)
+    max_scale = min(max_lr_scale, max(1.0, speeds.growth / min_gain))
     # With the lowest scale, the swarm's mean moves as far as one peer would alone.
     scale = 1.0 if conditions.is_alone else _clamp(_follow_divergence(previous, conditions), 1 / max_gain, max_scale)
     gain = _clamp(speeds.growth / scale, min_gain, max_gain)
@@ -195,13 +213,21 @@ def adapt(config: OuterConfig, previous: OuterSettings, conditions: Conditions) 
     return OuterSettings(
         gain=gain,
         lag_steps=lag_steps,
-        lr_scale=min(config.max_lr_scale, scale * batch_scale * math.sqrt(speeds.slowdown)),
+        lr_scale=min(max_lr_scale, scale * batch_scale * math.sqrt(speeds.slowdown)),
         decay_scale=size_decay * batch_scale * _length_decay(config, conditions),
         speed_scale=min(1.0, _idle_lag_steps(conditions) / OUTER_STEPS_PER_LAG),
         swarm_lr_scale=scale,
         max_step_scale=max_step_scale,
         target_divergence=min(MAX_DIVERGENCE, DIVERGENCE_PER_GAIN * gain) if gain < max_gain else MAX_DIVERGENCE,
     )
+
+
+def _max_lr_scale(config: OuterConfig, conditions: Conditions) -> float:
+    if config.max_lr_scale != "auto":
+        return config.max_lr_scale
+    if not conditions.is_normalized:
+        return 1.0
+    return math.pow(AUTO_MAX_LR_SCALE, min(1.0, conditions.completed / AUTO_WARMUP_SHARE))
 
 
 def _gain_range(config: OuterConfig, speeds: SwarmSpeeds, lags_per_run: float) -> tuple[float, float]:

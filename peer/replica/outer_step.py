@@ -39,6 +39,15 @@ def momentum_of(optimizer: torch.optim.Optimizer) -> float:
     return max((float(factor) for factor in factors if isinstance(factor, float | Tensor) and factor < 1), default=0.0)
 
 
+def normalizes_updates(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether the length of an optimizer's steps follows from its learning rate, and not from the gradient.
+
+    Adam's relatives are recognized by the option ``betas``, and Muon by ``ns_steps``. Optimizers that estimate their
+    own step size ``d``, such as Prodigy, are excluded, and so is any optimizer that is not recognized.
+    """
+    return all(("betas" in group or "ns_steps" in group) and "d" not in group for group in optimizer.param_groups)
+
+
 @torch.no_grad()
 def outer_step(
     state: State, gain: float, rate: float, scratch: Scratch | None = None, orthogonalized: bool = False

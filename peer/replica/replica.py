@@ -38,7 +38,7 @@ from peer.replica.outer_rule import (
     SwarmSpeeds,
     adapt,
 )
-from peer.replica.outer_step import local_update_norm, momentum_of, outer_step
+from peer.replica.outer_step import local_update_norm, momentum_of, normalizes_updates, outer_step
 from peer.replica.round_clock import RoundClock
 from peer.replica.scratch import Scratch
 from peer.replica.state import (
@@ -361,7 +361,9 @@ class Replica:
             sweep_steps=self.sweep_s / clock.step_s,
             round_steps=clock.round_steps,
             run_steps=clock.run_steps,
+            completed=clock.completed,
             inner_momentum=momentum_of(self.optimizer),
+            is_normalized=normalizes_updates(self.optimizer),
             divergence=self._divergence,
             step_work=clock.mean_step_work,
             tuned_step_work=self.run.tuned_step_work,

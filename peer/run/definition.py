@@ -125,8 +125,9 @@ class OuterConfig:
         lag_rounds: Time constant of the trailing average, in rounds. If "auto", it follows from the measured time in
             which the whole model is exchanged once.
         max_lr_scale: Largest factor by which the inner learning rate is scaled up in a large swarm or on a slow
-            peer. A value of about 8 works well for AdamW and Muon if the learning rate was tuned for a single peer. Use
-            1 for SGD, whose maximum stable learning rate does not grow with the batch size.
+            peer. If "auto", it is 3 for optimizers that normalize their updates, such as AdamW, Muon and LoRDO. For all
+            others it is 1, because the largest stable learning rate of SGD does not grow with the batch size. Use
+            about 8 to pretrain with AdamW or Muon on dozens of peers.
         weight_decay_tokens: Amount of work, in `Run.unit`, of the single-peer run for which the weight decay was tuned.
             The decay is divided by the square root of how many times as much the fastest peer does. 0 disables this.
         orthogonalize: Whether the momentum moves each matrix of a hidden layer along its orthogonalized local update,
@@ -135,7 +136,7 @@ class OuterConfig:
 
     gain: Annotated[float, Field(ge=1, le=100)] | Literal["auto"] = "auto"
     lag_rounds: Annotated[float, Field(ge=1e-3, le=1e6)] | Literal["auto"] = "auto"
-    max_lr_scale: Annotated[float, Field(ge=1, le=100)] = 1.0
+    max_lr_scale: Annotated[float, Field(ge=1, le=100)] | Literal["auto"] = "auto"
     weight_decay_tokens: Annotated[int, Field(ge=0, le=MAX_TOKENS), BeforeValidator(toml.from_text(parse_count))] = 0
     orthogonalize: bool = False
 

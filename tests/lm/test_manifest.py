@@ -114,7 +114,7 @@ def test_run_id_matches_older_versions(tmp_path: Path) -> None:
     path = write_config(tmp_path, configs.resolve_config("gpt-nano") | {"n_layer": 2, "odd": None})
     run = dataclasses.replace(Manifest.preset(str(path)), outer=OuterConfig(gain=2.0))
     run = dataclasses.replace(run, exchange=dataclasses.replace(run.exchange, max_speed=None))
-    older = run.to_toml().replace("max_lr_scale = 1.0\n", "").replace("equal_weights = false\n", "")
+    older = run.to_toml().replace('max_lr_scale = "auto"\n', "").replace("equal_weights = false\n", "")
     older = older.replace("weight_decay_tokens = 0\n", "").replace("orthogonalize = false\n", "")
     assert Manifest.parse(older.replace("non_iid = false\n", "")).run_id == "33434c48614a8cac5b04d7b5bc09806d"
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from peer.lordo import LoRDO
 from peer.net.records.member import Claims, Member
 from peer.replica.checkpoints import checkpoint
 from peer.replica.replica import Replica
@@ -55,6 +57,26 @@ def test_sgd_that_is_stable_alone_is_stable_in_a_swarm(momentum: float, peers: i
     assert together.replica.outer.gain > 1
     assert alone.x.abs().max() < 0.1
     assert together.x.abs().max() < 1
+
+
+@pytest.mark.parametrize(
+    ("optimizer_class", "outer", "lr_scale"),
+    [
+        (torch.optim.SGD, OuterConfig(), 1),
+        (torch.optim.Rprop, OuterConfig(), 1),
+        (torch.optim.AdamW, OuterConfig(), 3),
+        (torch.optim.Muon, OuterConfig(), 3),
+        (LoRDO, OuterConfig(), 3),
+        (torch.optim.AdamW, OuterConfig(max_lr_scale=1), 1),
+    ],
+)
+def test_a_large_swarm_raises_the_learning_rate_only_of_optimizers_that_normalize(
+    optimizer_class: Callable[..., torch.optim.Optimizer], outer: OuterConfig, lr_scale: float
+) -> None:
+    peer = Peer(replace(RUN, rounds=10, outer=outer), torch.full((2, 2), 0.01), 32)
+    peer.replica.optimizer = optimizer_class([peer.x], lr=1e-3)
+    assert peer.train(32).replica.lr_factor == pytest.approx(math.sqrt(lr_scale))  # halfway through the warm-up
+    assert peer.train(100).replica.lr_factor == lr_scale
 
 
 def test_a_users_scheduler_is_unaffected_by_the_scaled_learning_rate() -> None:
