@@ -116,7 +116,7 @@ class JobStepper:
 
     def poll(self) -> None:
         """See `peer.Optimizer.poll`."""
-        self._lead("poll()", lambda _: self._leader.poll())
+        self._lead("poll()", self._poll)
 
     def register_state(self, name: str, stateful: Stateful) -> None:
         """Save an object of each rank. If the job has grown, a new rank starts from the leader's state."""
@@ -203,6 +203,12 @@ class JobStepper:
         self._leader.step(None, sum(losses) / len(losses) if losses else None, work)
         if self._per_rank and self._job.can_command and self._leader.progress.round != self.progress.round:
             self._collect_registered()
+
+    def _poll(self, _: list[Any]) -> None:
+        if self._mirror is not None and not self.finished:
+            with self._leader.updating():
+                self._mirror.gather_model()
+        self._leader.poll()
 
     def _check_data_parallel(self, steps: list[RankStep]) -> None:
         """Make sure that the leader's gradients contain the work of all ranks."""

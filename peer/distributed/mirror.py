@@ -62,7 +62,9 @@ class MirroredModel:
         self.module = _allocate_mirror(self._shards, self._device if job.is_leader else torch.device("meta"))
         self.state = _reorder(state_of(self.module), self._shards)
         self.optimizer = _MirrorOptimizer(optimizer, lambda settings: job.command(self._step, settings))
-        job.register(self._fill, self._step, self._scatter, self._gather_moments, self._scatter_moments)
+        job.register(
+            self._fill, self._step, self._gather_model, self._scatter, self._gather_moments, self._scatter_moments
+        )
 
     # ------------------------------------------------------------------ on the leader
 
@@ -71,6 +73,10 @@ class MirroredModel:
         with activity("gathering the sharded model"):
             self._job.command(self._fill)
         self.gather_optimizer_state()
+
+    def gather_model(self) -> None:
+        """Copy the weights and the buffers to the mirror, since the script may have changed them after the step."""
+        self._job.command(self._gather_model)
 
     def update_ranks(self, is_replaced: bool) -> None:
         """Scatter the weights, and if the model `is_replaced`, also its other tensors."""
@@ -128,12 +134,17 @@ class MirroredModel:
         if not self._job.is_leader:
             for group, values in zip(groups, originals, strict=True):
                 group.update(values)
-        self._gather({**self._shards.weights, **self._shards.buffers}, self.state.model_tensors)
+        self._gather_model()
         # The gradients show whether a partner's deltas are harmful.
         for name, shard in self._shards.weights.items():
             gradient = None if shard.grad is None else _gather_tensor(shard.grad)
             if self._job.is_leader:
                 self.state.weights[name].grad = gradient
+
+    @torch.no_grad()
+    def _gather_model(self) -> None:
+        self._reshard()
+        self._gather({**self._shards.weights, **self._shards.buffers}, self.state.model_tensors)
 
     def _has_new_weights(self) -> bool:
         known = set(map(id, self._shards.weights.values()))
@@ -203,12 +214,12 @@ class _MirrorOptimizer(torch.optim.Optimizer):
     def __init__(self, inner: torch.optim.Optimizer, step: Callable[[list[dict[str, Any]]], None]) -> None:
         self.state = defaultdict(dict)
         self.defaults = inner.defaults
-        self._inner = inner
+        self.optimizer = inner
         self._step = step
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
-        return self._inner.param_groups
+        return self.optimizer.param_groups
 
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         self._step([_read_numbers(group) for group in self.param_groups])

@@ -125,6 +125,8 @@ while not opt.finished:
     batches.state["step"] += 1
     loss = loss_of(batches.state["step"] + args.timed * opt.shard * 10**6, batches.state["rank"])
     torch.autograd.backward(loss)
+    if batches.state["step"] % 3 == 0:
+        opt.poll()  # The forward pass has changed the buffers.
     opt.step(loss=loss, work=BATCH // size)
     opt.zero_grad()
     time.sleep(0.05 * args.timed)
