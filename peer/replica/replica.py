@@ -50,6 +50,7 @@ from peer.replica.state import (
     copy_tensors,
     is_out_of_memory,
     offloaded_copy,
+    shapes_of,
     size_of,
 )
 from peer.replica.status import ReplicaStatus
@@ -76,6 +77,9 @@ Work counts as recent for this long plus `max_lag` rounds (see `StateSummary.rec
 
 WEIGHT_KEY = "peer.work_weight"
 """Key in `State.extra` of the work weight of a peer that has completed the run."""
+
+OPTIMIZER_KEY = "peer.optimizer"
+"""Key in `State.extra` of the class name of the inner optimizer whose state has been saved."""
 
 logger = logging.getLogger(__name__)
 
@@ -691,6 +695,7 @@ class Replica:
     def capture(self) -> State:
         """Return the complete state for a checkpoint, without copying tensors."""
         extra = self.state.extra | ({WEIGHT_KEY: self.work_weight} if self.clock.has_run_ended else {})
+        extra[OPTIMIZER_KEY] = type(self._unwrapped_optimizer).__name__
         for hook in self.state_hooks:
             extra |= hook()
         return replace(self.state, inner=self.inner_state, extra=extra)
@@ -705,7 +710,7 @@ class Replica:
         own = self.state
         sources = {
             (slot, name): value
-            for slot, named in (*self._initial_inner.items(), *state.inner.items())
+            for slot, named in (*self._initial_inner.items(), *self._usable_inner(state).items())
             for name, value in named.items()
         }
         old = {(slot, name): value for slot, named in self.inner_state.items() for name, value in named.items()}
@@ -736,6 +741,25 @@ class Replica:
         self.clock.begin_round(keep_deadline=True)
         self.reopen()
 
+    def _usable_inner(self, state: State) -> Mapping[str, Mapping[str, Any]]:
+        """Return a state's inner slots, unless another optimizer, or LoRDO with other ranks, has created them."""
+        is_same = state.extra.get(OPTIMIZER_KEY) in (None, type(self._unwrapped_optimizer).__name__)
+        if "low_rank" in self._unwrapped_optimizer.defaults:
+            # A group that the script adds later is not known yet, so it cannot be compared.
+            names = [self._names.get(each, "") for group in self.optimizer.param_groups for each in group["params"]]
+            saved_shapes = shapes_of(state.inner.get("basis", {}))
+            own_shapes = shapes_of(self._initial_inner.get("basis", {}))
+            is_same &= all(saved_shapes.get(name) == own_shapes.get(name) for name in names)
+        if state.inner and not is_same:
+            logger.warning("the optimizer or its rank has changed, so its state is reset; the weights are kept")
+            return {}
+        return state.inner
+
+    @property
+    def _unwrapped_optimizer(self) -> torch.optim.Optimizer:
+        """The inner optimizer itself. The wrappers for offloading and sharding hold it as ``optimizer``."""
+        return getattr(self.optimizer, "optimizer", self.optimizer)
+
     def back_up(self, sole_source: str | None = None) -> None:
         """Pass the state to the `backup_hooks` before its weights are replaced, unless they are untrained or missing.
 
@@ -749,7 +773,8 @@ class Replica:
     def catch_up(self, state: State) -> None:
         """Copy another training state, preserving this peer's own totals and its position in the dataset."""
         own = self.state
-        self.load_state(replace(state, step=own.step, work=own.work, shard=own.shard, extra=own.extra))
+        extra = own.extra | {OPTIMIZER_KEY: state.extra.get(OPTIMIZER_KEY)}
+        self.load_state(replace(state, step=own.step, work=own.work, shard=own.shard, extra=extra))
         self.set_round(state.round)
 
     def set_round(self, round: int, gap_tokens: int = 0) -> None:

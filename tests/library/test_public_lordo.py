@@ -136,6 +136,35 @@ def test_in_a_swarm_the_basis_changes_once_per_round_survives_a_restart_and_is_e
             assert torch.equal(swarm.node.components.replica.bases.current["weight"], basis)
 
 
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (partial(peer.LoRDO, rank=2), partial(optim.AdamW, fused=True)),
+        (optim.AdamW, partial(peer.LoRDO, rank=2)),
+        (partial(peer.LoRDO, rank=2), partial(peer.LoRDO, rank=4)),
+        (partial(peer.LoRDO, rank=2), partial(peer.LoRDO, low_rank=False)),
+        (partial(optim.SGD, momentum=0.9), optim.AdamW),
+    ],
+)
+def test_a_home_that_is_resumed_with_another_optimizer_keeps_only_its_weights(
+    tmp_path: Path, before: Any, after: Any
+) -> None:
+    expected = nn.Linear(32, 32, bias=False)
+    initial = deepcopy(expected)
+    for seed, make in enumerate([before, after]):
+        model = deepcopy(initial)
+        run = peer.Run("switch", rounds=9, inner_steps=4)
+        with peer.Swarm(run, tmp_path, network=MemoryNetwork(MemoryHub(), "ann")) as swarm:
+            opt = peer.Optimizer(swarm, model, make(model.named_parameters()))
+            plain = make(expected.named_parameters())
+            plain.update_interval = None
+            for each, optimizer in ((model, opt), (expected, plain)):
+                each.weight.grad = noise(32, 32, seed=seed)
+                optimizer.step()
+            swarm.close()
+        assert_close(model.weight, expected.weight)
+
+
 @pytest.mark.parametrize("option", [{"lr": -1}, {"betas": (0.9, 1)}, {"omega": 0}, {"rank": 0.5}, {"eps": 0}])
 def test_an_invalid_group_is_refused_and_not_added(option: dict[str, Any]) -> None:
     opt = peer.LoRDO([noise(2)])

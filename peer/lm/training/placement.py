@@ -190,21 +190,21 @@ class PartwiseOptimizer(torch.optim.Optimizer):
         super().__init__(list(weights), {"lr": optimizer.defaults["lr"]})
         self.param_groups = optimizer.param_groups
         self.state = optimizer.state
-        self._optimizer = optimizer
+        self.optimizer = optimizer
         self._weights = list(weights)
         self._offloaded = set(offloaded)
 
     def __getattr__(self, name: str) -> Any:
         if name == "end_round":  # see `peer.lm.optim`
-            return getattr(self._optimizer, name)
+            return getattr(self.optimizer, name)
         raise AttributeError(name)
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
         """Update every weight that has a gradient. Closures are not supported."""
         # Pass both attributes to the wrapped optimizer again, because load_state_dict replaces them.
-        self._optimizer.state = self.state
-        self._optimizer.param_groups = self.param_groups
+        self.optimizer.state = self.state
+        self.optimizer.param_groups = self.param_groups
         gradients = {weight: weight.grad for weight in self._weights if weight.grad is not None}
         for weight in gradients:
             weight.grad = None
@@ -228,7 +228,7 @@ class PartwiseOptimizer(torch.optim.Optimizer):
         try:
             for weight in offloaded:
                 self.state[weight] = {slot: _copied(tensor, weight) for slot, tensor in kept[weight].items()}
-            self._optimizer.step()
+            self.optimizer.step()
             for weight in offloaded:
                 slots = kept[weight]
                 self.state[weight] = {
