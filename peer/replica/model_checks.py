@@ -47,10 +47,12 @@ def check_supported(model: nn.Module, optimizer: torch.optim.Optimizer, roles: B
             raise ConfigError(f"'{name}' is sharded, sparse or quantized and cannot be averaged; freeze this parameter")
         if weight.dtype != torch.float32:
             raise ConfigError(f"'{name}' must be float32, but got {weight.dtype}; use model.float() and autocast")
+        if not weight.requires_grad and not local.isfinite().all():
+            raise ConfigError(f"buffer '{strip_role(name)}' is not finite, so it cannot be averaged; make it 'local'")
     for name, buffer in state.buffers.items():
         if not _survives_float32(buffer):
             raise ConfigError(
-                f"buffer '{strip_role(name)}' cannot be sent as float32; register it with persistent=False"
+                f"buffer '{strip_role(name)}' has NaN, or cannot be sent as float32; register it with persistent=False"
             )
 
 

@@ -136,6 +136,13 @@ def test_roles_that_do_not_suit_the_model_are_refused(tmp_path: Path, roles: obj
         wrap(open_swarm(tmp_path), Quantizer(), roles)
 
 
+def test_an_infinite_buffer_is_named_instead_of_passing_for_divergence(tmp_path: Path) -> None:
+    model = Quantizer()
+    model.counts.fill_(torch.inf)
+    with pytest.raises(peer.PeerError, match="'counts' is not finite"):
+        wrap(open_swarm(tmp_path), model, ROLES)
+
+
 def test_an_averaged_buffer_cannot_change_its_shape_or_its_role(tmp_path: Path) -> None:
     with open_swarm(tmp_path) as swarm:
         opt = wrap(swarm, model := Quantizer(), ROLES)
