@@ -48,7 +48,7 @@ nav:
   - tutorial.md
   - Volunteers: [installing.md, hardware.md, joining.md, clusters.md, troubleshooting.md]
   - Organizers: [organizing.md, exporting.md, models.md, data.md, fine-tuning.md, metrics.md, compose.md]
-  - Researchers: [library.md, algorithms.md, results.md, integrations.md, lab.md]
+  - Researchers: [library-tutorial.md, library.md, algorithms.md, results.md, integrations.md, lab.md]
   - Reference: [cli.md, manifest.md, api.md, protocol.md, inputs.md, events.md]
   - Explanation: [concepts.md, security.md, scale.md, scenarios.md]
   - Project:

@@ -616,8 +616,8 @@ class Averager:
         """
         status = self._replica.status
         round_s = status.round_s
-        # In such a run, the idle time between steps grows with this interval (see `peer.replica.step_throttling`). It is
-        # left out of the round's duration here, or else the two would prolong each other without limit.
+        # In such a run, the idle time between steps grows with this interval (see `peer.replica.step_throttling`). It
+        # is left out of the round's duration here, or else the two would prolong each other without limit.
         if self._run.exchange.is_throttled:
             round_s = self._run.round_seconds or (self._run.inner_steps or 0) * status.busy_s
         exchange_s = (round_s or FIRST_ROUND_S) / max(1, self._run.exchange.per_round)

@@ -125,9 +125,9 @@ class OuterConfig:
         lag_rounds: Time constant of the trailing average, in rounds. If "auto", it follows from the measured time in
             which the whole model is exchanged once.
         max_lr_scale: Largest factor by which the inner learning rate is scaled up in a large swarm or on a slow
-            peer. If "auto", it is 3 for optimizers that normalize their updates, such as AdamW, Muon and LoRDO. For all
-            others it is 1, because the largest stable learning rate of SGD does not grow with the batch size. Use
-            about 8 to pretrain with AdamW or Muon on dozens of peers.
+            peer. If "auto", it rises to 3 during the run for optimizers that normalize their updates, such as AdamW,
+            Muon and LoRDO. For all others it is 1, because the largest stable learning rate of SGD does not grow with
+            the batch size. Use about 8 to pretrain with AdamW or Muon on dozens of peers.
         weight_decay_tokens: Amount of work, in `Run.unit`, of the single-peer run for which the weight decay was tuned.
             The decay is divided by the square root of how many times as much the fastest peer does. 0 disables this.
         orthogonalize: Whether the momentum moves each matrix of a hidden layer along its orthogonalized local update,

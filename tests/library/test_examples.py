@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
 import sys
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from safetensors.torch import load_file
 from peer import ExchangeConfig
 from peer.system.files import write_atomically
 from tests.support.memory_swarm import CORPUS
-from tests.support.process_swarm import PEER, Processes, run_peer
+from tests.support.process_swarm import DEADLINE_S, PEER, Processes, run_peer
 from tests.support.tiny_llama import save_tiny_llama
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -73,8 +74,20 @@ def split_data(example: str, folder: Path) -> tuple[list[str | Path], list[str |
 
 
 def test_every_example_is_tested_and_short() -> None:
-    assert {each.name for each in EXAMPLES.glob("*.py")} == {*DIGITS, *TEXTS, "trl_grpo.py"}
-    assert all(len(each.read_text().splitlines()) <= 65 for each in EXAMPLES.glob("*.py"))
+    assert {each.name for each in EXAMPLES.glob("*.py")} == {*DIGITS, *TEXTS, "trl_grpo.py", "nanogpt.py"}
+    lengths = {each.name: len(each.read_text().splitlines()) for each in EXAMPLES.glob("*.py")}
+    assert lengths.pop("nanogpt.py") <= 150  # It includes a whole recipe.
+    assert max(lengths.values()) <= 65
+
+
+@pytest.mark.realtime
+def test_one_command_trains_nanogpt_with_two_peers(tmp_path: Path) -> None:
+    command = [sys.executable, EXAMPLES / "nanogpt.py", "--peers", "2", "--steps", "200"]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=DEADLINE_S)
+    assert ended.returncode == 0, ended.stderr
+    first, second = map(float, re.findall(r"validation loss: ([\d.]+)", ended.stdout))
+    assert first == pytest.approx(second, abs=0.01)
+    assert first < 3.3  # the entropy of single characters
 
 
 @pytest.mark.realtime
