@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import subprocess
 import sys
 from pathlib import Path
@@ -20,7 +21,7 @@ from tests.support.process_swarm import DEADLINE_S
 from tests.wan.nat_topology import missing_requirement
 
 ROOT = Path(__file__).parents[1]
-TOOLS = {"__init__", "facts", "harness", "record"}
+TOOLS = {"__init__", "contestants", "facts", "harness", "record"}
 COMMANDS = sorted({path.stem for path in (ROOT / "benchmarks").glob("*.py")} - TOOLS)
 
 
@@ -150,6 +151,19 @@ def test_corrupted_input_is_refused_or_accepted() -> None:
     (row,) = json.loads(ended.stdout)["rows"]
     assert row["inputs"] == row["refused"] + row["accepted"] >= 500
     assert row["refused"] > 0 and row["accepted"] > 0
+
+
+@pytest.mark.serial
+@pytest.mark.parametrize("method", ["peerloom", "hivemind", "ddp"])
+def test_a_contestant_of_the_race_learns_despite_a_crash(method: str) -> None:
+    if missing := missing_requirement():
+        pytest.skip(missing)
+    options = ["--methods", method, "--networks", "faulty", "--candidates", "1", "--seconds", "20", "--json"]
+    command = [sys.executable, str(ROOT / "benchmarks" / "race.py"), *options]
+    ended = subprocess.run(command, cwd="/", capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    (row,) = json.loads(ended.stdout)["rows"]
+    assert row["loss"] < math.log(65) - 0.5  # An untrained model guesses among 65 characters.
 
 
 @pytest.mark.serial

@@ -1,0 +1,425 @@
+#!/usr/bin/env python3
+"""Race peerloom against torchft's DiLoCo, hivemind and PyTorch's DDP, with nanoGPT's recipe on emulated networks.
+
+Every method trains for the same time, and is judged by the validation loss of the model that it then delivers.
+Computation is padded to a fixed time per step, as if each peer had its own GPU. The time for which a method blocks is
+added to that. See README.md in this folder.
+"""
+
+from __future__ import annotations
+
+import gc
+import hashlib
+import json
+import math
+import multiprocessing
+import os
+import shutil
+import signal
+import sys
+import time
+from argparse import ArgumentParser, Namespace
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, dataclass
+from multiprocessing.connection import Connection, wait
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
+
+import safetensors.torch
+import torch
+
+from benchmarks.contestants import CONTESTANTS, Contestant, Job
+from benchmarks.harness import BenchmarkError, Report, ResourceMeter, log, run_benchmark
+from examples import nanogpt
+from tests.wan import Line, Lines, Wan
+from tests.wan.host import DEVICE
+from tests.wan.network_namespace import NetworkNamespace
+
+Row = dict[str, Any]
+
+ALONE = "alone"
+SLOW_HOST, SLOWDOWN = 1, 4
+RELIABLE_TIMEOUT_S = 30.0
+"""Failure timeout on networks without a crash, where a short one could only do harm."""
+
+
+@dataclass(frozen=True)
+class Network:
+    """The connection of every peer.
+
+    Attributes:
+        upload_bits: The uplink's capacity per parameter and step. 0.16 is that of 20 Mbit/s, for 125M parameters and
+            steps of a second.
+        download_ratio: Capacity of the downlink relative to the uplink.
+        has_faults: Whether one peer is slow, and the last one is killed at half time.
+    """
+
+    upload_bits: float
+    download_ratio: float
+    round_trip_ms: float
+    mtu: int = 1500
+    has_faults: bool = False
+
+
+NETWORKS = {
+    "fast": Network(370, 1, 2, mtu=65_535),
+    "slow": Network(0.16, 5, 50),
+    "faulty": Network(0.64, 5, 50, has_faults=True),
+}
+
+
+def diloco(steps: int, fragments: int, delay: int, outer_lr: float, momentum: float) -> Row:
+    """Return a setting of DiLoCo."""
+    return {"lr": 1, "steps": steps, "fragments": fragments, "delay": delay, "outer_lr": outer_lr, "momentum": momentum}
+
+
+CANDIDATES: dict[str, dict[str, list[Row]]] = {
+    ALONE: {"none": [{"lr": 1}, {"lr": 0.5}, {"lr": 2}]},
+    "peerloom": {
+        name: [{"lr": 1}, {"lr": 1, "max_lr_scale": 8}, {"lr": 1, "codec": "none"} if name == "fast" else {"lr": 2}]
+        for name in NETWORKS
+    },
+    "diloco": {
+        "fast": [diloco(8, 1, 0, 1.0, 0.6), diloco(16, 1, 0, 0.7, 0.8), diloco(8, 1, 0, 1.0, 0.6) | {"lr": 2}],
+        "slow": [diloco(92, 4, 22, 0.9, 0.5), diloco(92, 4, 22, 1.0, 0.2) | {"lr": 2}, diloco(92, 4, 22, 0.7, 0.9)],
+        "faulty": [diloco(48, 4, 8, 1.0, 0.5), diloco(32, 2, 12, 0.8, 0.7), diloco(48, 4, 8, 1.0, 0.5) | {"lr": 2}],
+    },
+    "hivemind": {
+        name: [{"lr": lr, "steps": steps, "bits": bits} for lr, steps in ((1.5, 12), (1, 12), (2.5, 24))]
+        for name, bits in (("fast", 16), ("slow", 8), ("faulty", 8))
+    },
+    "ddp": {
+        "fast": [{"lr": lr, "batches": 1} for lr in (1, 2, 0.5)],
+        "slow": [{"lr": lr, "batches": 1, "rank": rank} for lr, rank in ((1, 2), (2, 1), (1, 4))],
+        "faulty": [{"lr": lr, "batches": 1, "rank": rank} for lr, rank in ((1, 4), (2, 4), (1, 8))],
+    },
+}
+"""Method → network → settings, the most promising first. "lr" is a multiple of the recipe's learning rate."""
+
+COLUMNS = {
+    "network": ("network", ""),
+    "method": ("method", ""),
+    "setting": ("description", ""),
+    "validation loss": ("loss", ".3f"),
+    "batches": ("batches", ",.0f"),
+    "blocked": ("blocked_share", ".0%"),
+    "short of CPU": ("overrun_share", ".0%"),
+    "cores used": ("cores", ".1f"),
+    "s after the deadline": ("finish_s", ".0f"),
+    "MB sent per peer": ("sent_mb", ".1f"),
+}
+
+
+@dataclass(frozen=True)
+class Entry:
+    """All that determines the result of a run, apart from the code."""
+
+    method: str
+    network: str
+    setting: Mapping[str, Any]
+    peers: int
+    seconds: float
+    step_s: float
+    upload_mbit: float | None
+    round_trip_ms: float | None
+    timeout_s: float
+
+    @property
+    def name(self) -> str:
+        """A name for the run's files."""
+        digest = hashlib.sha256(json.dumps(asdict(self), sort_keys=True).encode()).hexdigest()
+        return f"{self.network}-{self.method}-{digest[:8]}"
+
+
+# ------------------------------------------------------------------ a peer's process
+
+
+def run_peer(referee: Connection, method: str, totals: Any) -> None:
+    """Follow the referee's messages, and answer each when it is done. The last answer means that the model is saved."""
+    namespace, job, rendezvous = referee.recv()
+    # The hosts have no DNS, so a lookup of their names must fail at once.
+    os.environ.update(GLOO_SOCKET_IFNAME=DEVICE, RES_OPTIONS="attempts:0")
+    with NetworkNamespace(namespace).entered():
+        contestant = CONTESTANTS[method](job, rendezvous)
+        plain_step_s = warm_up()
+        referee.send(contestant.rendezvous)
+        referee.recv()
+        contestant.connect()
+        referee.send(None)
+        train(contestant, referee.recv(), plain_step_s, totals)
+        contestant.finish()
+        if job.host == 0:
+            safetensors.torch.save_model(contestant.model, str(job.home.with_name("model.safetensors")))
+            referee.send(None)
+        signal.pause()
+
+
+def warm_up() -> float:
+    """Train a spare model briefly, and return the CPU time of a plain optimizer step."""
+    model = nanogpt.GPT()
+    optimizer = nanogpt.create_adamw(model, nanogpt.LR)
+    nanogpt.compute_gradients(model, torch.Generator())
+    optimizer.step()
+    began_s = time.thread_time()
+    optimizer.step()
+    return time.thread_time() - began_s
+
+
+def train(contestant: Contestant, start_s: float, plain_step_s: float, totals: Any) -> None:
+    """Take padded steps until the deadline. A step that is late for lack of CPU time shortens the following ones.
+
+    `totals` holds the number of batches, the time blocked, and the delay that has not been made up.
+    """
+    job = contestant.job
+    batches = contestant.batch / nanogpt.BATCH
+    due_s = start_s
+    while (position := (time.monotonic() - start_s) / job.seconds) < 1:
+        nanogpt.set_lr(contestant.inner, position)
+        due_s += batches * job.step_s * job.slowdown
+        blocked_s = contestant.compute_gradients(due_s)
+        due_s += blocked_s
+        totals[2] = max(0.0, time.monotonic() - due_s)
+        time.sleep(max(0.0, due_s - time.monotonic()))
+        began_s = time.monotonic()
+        contestant.step()
+        added_s = max(0.0, time.monotonic() - began_s - plain_step_s)
+        due_s += added_s
+        totals[0] += batches
+        totals[1] += blocked_s + added_s
+
+
+def run_alone(referee: Connection, entry: Entry, folder: Path) -> None:
+    """Take as many steps as one machine would, without padding them, and save the model."""
+    torch.manual_seed(0)
+    model = nanogpt.GPT()
+    optimizer = nanogpt.create_adamw(model, entry.setting["lr"])
+    generator = torch.Generator().manual_seed(0)
+    steps = round(entry.seconds / entry.step_s)
+    for step in range(steps):
+        nanogpt.set_lr(optimizer, step / steps)
+        nanogpt.compute_gradients(model, generator)
+        optimizer.step()
+    safetensors.torch.save_model(model, str(folder / "model.safetensors"))
+    referee.send(steps)
+    signal.pause()
+
+
+# ------------------------------------------------------------------ the referee
+
+
+class Worker:
+    """A function that runs in a forked process group, and gets a connection to the referee as its first argument.
+
+    Forking saves the time of the imports. It is safe because the referee neither starts threads nor trains.
+    """
+
+    def __init__(self, log_path: Path, function: Callable[..., None], *arguments: object) -> None:
+        self.log_path = log_path
+        self.connection, theirs = multiprocessing.Pipe()
+
+        def main() -> None:
+            os.setpgid(0, 0)
+            self.connection.close()
+            with log_path.open("w") as output:
+                os.dup2(output.fileno(), 1)
+                os.dup2(output.fileno(), 2)
+            function(theirs, *arguments)
+
+        self.process = multiprocessing.get_context("fork").Process(target=main)
+        self.process.start()
+        theirs.close()
+
+    def kill(self) -> None:
+        """Send SIGKILL to the process and its children, and remove the shared memory that they leave behind."""
+        assert self.process.pid is not None
+        with suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.kill()
+        self.process.join()
+        for path in Path("/dev/shm").glob(f"torch_{self.process.pid}_*"):
+            path.unlink(missing_ok=True)
+
+
+def watch(workers: Sequence[Worker], until_s: float, speaker: Worker | None = None) -> Any:
+    """Return the next message of `speaker`, or wait until `until_s` if there is none.
+
+    Raises:
+        BenchmarkError: If a worker exits, or the message is late.
+    """
+    while time.monotonic() < until_s:
+        for worker in workers:
+            if not worker.process.is_alive():
+                last_line = worker.log_path.read_text(errors="replace").strip().rpartition("\n")[2]
+                raise BenchmarkError(f"{worker.log_path.stem} has exited: {last_line[:200]}")
+        if wait([speaker.connection] if speaker else [], 0.1) and speaker:
+            with suppress(EOFError, ConnectionError):  # The next iteration reports the exit.
+                return speaker.connection.recv()
+    if speaker:
+        raise BenchmarkError(f"{speaker.log_path.stem} has timed out")
+    return None
+
+
+def race_alone(entry: Entry, folder: Path, patience_s: float) -> Row:
+    """Train on one machine."""
+    worker = Worker(folder / "alone.log", run_alone, entry, folder)
+    try:
+        return {"batches": watch([worker], time.monotonic() + entry.seconds + patience_s, worker)}
+    finally:
+        worker.kill()
+
+
+def race(entry: Entry, folder: Path, patience_s: float) -> Row:
+    """Train on the emulated network, and return the measurements other than the loss."""
+    network = NETWORKS[entry.network]
+    survivors = entry.peers - network.has_faults
+    assert entry.upload_mbit is not None
+    up_mbit = entry.upload_mbit * CONTESTANTS[entry.method].BANDWIDTH_FACTOR
+    line = Line(up_mbit, network.download_ratio * up_mbit, latency_ms=network.round_trip_ms / 4, queue_ms=300)
+    totals = [multiprocessing.RawArray("d", 3) for _ in range(entry.peers)]
+    began_s = time.monotonic()
+    with ExitStack() as stack:
+        # The workers come first, or they would inherit the pipe whose end tells the router to kill them.
+        workers = []
+        for host in range(entry.peers):
+            workers.append(Worker(folder / f"peer-{host}.log", run_peer, entry.method, totals[host]))
+            stack.callback(workers[-1].kill)
+        wan = stack.enter_context(Wan(Lines((line,) * entry.peers, mtu=network.mtu)))
+
+        def count_sent_bytes() -> int:
+            return sum(wan.traffic(host).sent_bytes for host in range(survivors))
+
+        rendezvous = ""
+        for host, worker in enumerate(workers):
+            job = Job(
+                host=host,
+                address=wan.address(host),
+                peers=entry.peers,
+                survivors=survivors,
+                seconds=entry.seconds,
+                step_s=entry.step_s,
+                slowdown=SLOWDOWN if network.has_faults and host == SLOW_HOST else 1,
+                timeout_s=entry.timeout_s,
+                setting=entry.setting,
+                home=folder / f"peer-{host}",
+            )
+            worker.connection.send((wan.namespace(host), job, rendezvous))
+            rendezvous = rendezvous or watch(workers, began_s + patience_s, worker)
+        for worker in workers[1:]:
+            watch(workers, began_s + patience_s, worker)
+        for worker in workers:
+            worker.connection.send(None)
+        for worker in workers:
+            watch(workers, began_s + patience_s, worker)
+
+        sent_bytes = count_sent_bytes()
+        meter = ResourceMeter()
+        start_s = time.monotonic()
+        for worker in workers:
+            worker.connection.send(start_s)
+        watch(workers, start_s + entry.seconds / 2)
+        cores = meter.read()[0] / (entry.seconds / 2)
+        for worker in workers[survivors:]:
+            worker.kill()
+        watch(workers[:survivors], start_s + entry.seconds + patience_s, workers[0])
+        return {
+            "batches": sum(each[0] for each in totals),
+            "blocked_share": sum(each[1] for each in totals[:survivors]) / survivors / entry.seconds,
+            "overrun_share": sum(each[2] for each in totals[:survivors]) / survivors / entry.seconds,
+            "finish_s": time.monotonic() - start_s - entry.seconds,
+            "sent_mb": (count_sent_bytes() - sent_bytes) / survivors / 1e6,
+            "startup_s": start_s - began_s,
+            "cores": cores,
+        }
+
+
+def run_entry(entry: Entry, folder: Path, patience_s: float) -> Row:
+    """Return the row of a run, which has an "error" if the run has failed."""
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    row = asdict(entry) | {"description": ", ".join(f"{name} {value}" for name, value in entry.setting.items())}
+    try:
+        row |= (race_alone if entry.method == ALONE else race)(entry, folder, patience_s)
+    except (BenchmarkError, ConnectionError) as error:
+        return row | {"loss": None, "error": str(error)}
+    model = nanogpt.GPT()
+    safetensors.torch.load_model(model, folder / "model.safetensors")
+    loss = nanogpt.measure_validation_loss(model)
+    return row | {"loss": loss if math.isfinite(loss) else None}
+
+
+def list_entries(options: Namespace) -> list[Entry]:
+    """Return the selected runs. Every method's first candidate comes before any second one."""
+    parameters = sum(each.numel() for each in nanogpt.GPT().parameters())
+    entries = []
+    for number in range(options.candidates):
+        for name in ("none", *options.networks):
+            network = NETWORKS.get(name)
+            for method in (each for each in options.methods if name in CANDIDATES[each]):
+                setting = CANDIDATES[method][name][number]
+                entry = Entry(
+                    method=method,
+                    network=name,
+                    setting=setting | {"lr": round(setting["lr"] * nanogpt.LR, 9)},
+                    peers=options.peers if network else 1,
+                    seconds=options.seconds,
+                    step_s=options.step_seconds,
+                    upload_mbit=network.upload_bits * parameters / options.step_seconds / 1e6 if network else None,
+                    round_trip_ms=network.round_trip_ms if network else None,
+                    timeout_s=options.timeout if network and network.has_faults else RELIABLE_TIMEOUT_S,
+                )
+                entries.append(entry)
+    return entries
+
+
+def preload(methods: Sequence[str]) -> None:
+    """Do once what every worker would otherwise do at its start."""
+    for method in (each for each in methods if each != ALONE):
+        try:
+            CONTESTANTS[method].preload()
+        except ImportError as error:
+            raise BenchmarkError(f"{error}; to install it, see race.py in benchmarks/README.md") from error
+    nanogpt.create_adamw(nanogpt.GPT(), nanogpt.LR)  # The first optimizer imports much of torch.
+    gc.freeze()
+
+
+def measure(options: Namespace, folder: Path) -> Report:
+    """Return a row for each network, method and setting. Rows that are saved in the folder are reused."""
+    if options.peers < 3 and "faulty" in options.networks:
+        raise BenchmarkError("the faulty network needs three peers; pass --peers 3, or select other --networks")
+    preload(options.methods)
+    rows = []
+    for entry in list_entries(options):
+        path = folder.resolve() / f"{entry.name}.json"
+        if not path.exists() or (options.retry and "error" in json.loads(path.read_text())):
+            path.write_text(json.dumps(run_entry(entry, path.with_suffix(""), options.patience)))
+        log(f"{entry.name}: {path.read_text()}")
+        rows.append(json.loads(path.read_text()))
+    rows.sort(key=lambda row: (["none", *NETWORKS].index(row["network"]), list(CANDIDATES).index(row["method"])))
+    title = (
+        f"nanoGPT's recipe for CPUs; {options.peers} peers train for {options.seconds:g} s, "
+        f"with steps of {options.step_seconds:g} s"
+    )
+    failures = [
+        f"{row['method']} on the {row['network']} network, {row['description']}: {row['error']}"
+        for row in rows
+        if "error" in row
+    ]
+    return Report(title, COLUMNS, rows, failures=failures)
+
+
+if __name__ == "__main__":
+    parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    add = parser.add_argument
+    add("--methods", nargs="+", choices=CANDIDATES, default=list(CANDIDATES), help="(default: all)")
+    add("--networks", nargs="+", choices=NETWORKS, default=list(NETWORKS), help="(default: all)")
+    add("--candidates", type=int, choices=(1, 2, 3), default=3, help="settings per method and network (default: 3)")
+    add("--peers", type=int, default=4, help="(default: %(default)s)")
+    add("--seconds", type=float, default=75.0, help="duration of training (default: %(default)s)")
+    add("--step-seconds", type=float, default=0.3, help="duration of a padded step (default: %(default)s)")
+    add("--timeout", type=float, default=5.0, help="rivals' failure timeout on the faulty network (default: 5 s)")
+    add("--patience", type=float, default=90.0, help="time limit for starting, and for finishing (default: 90 s)")
+    add("--retry", action="store_true", help="repeat the runs in --keep that have failed")
+    run_benchmark(parser, measure)
