@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Iterator, Mapping, Sequence
 from html import escape
 from typing import NamedTuple
 
@@ -13,8 +14,15 @@ BARS_WIDTH = 470
 BAR_HEIGHT = 16
 GROUP_HEIGHT = 3 * BAR_HEIGHT + 18
 HEADER_HEIGHT = 84
+DOTS_LEFT = 310
+DOTS_WIDTH = 380
+DOT_ROW_HEIGHT = 21
+DOT_GAP = 16
+CENTERED = 'text-anchor="middle"'
+DASHED = 'stroke-dasharray="4 3"'
 
 INK, FAINT_INK, LIMIT_COLOR = "#1c2030", "#5b6275", "#e9ebf0"
+BAND_COLOR, GUIDE_COLOR = "#f5f6f9", "#d3d7e0"
 METHODS = {"peerloom": "#0b7f62", "DiLoCo": "#d9730d", "DiLoCo without its waiting time": "#f2bf8c"}
 """The names and colors of a group's bars."""
 
@@ -80,6 +88,61 @@ def group(swarm: Speedups, top: float, scale: float) -> Iterator[str]:
             style = "" if number else 'font-weight="bold"'
             yield rectangle(BARS_LEFT, y + 1, scale * value, BAR_HEIGHT - 2, color)
             yield text(BARS_LEFT + scale * value + 5, y + BAR_HEIGHT / 2, f"{value:.1f}", style=style)
+
+
+def loss_dots(title: str, subtitle: str, groups: Mapping[str, Mapping[str, float | None]], alone: float | None) -> str:
+    """Return a dot for each method's loss, grouped by network, and a line for that of one machine.
+
+    Dots take the place of bars because the axis does not start at zero. A method without a loss has failed.
+    """
+    losses = [loss for each in groups.values() for loss in (*each.values(), alone) if loss is not None]
+    ticks = range(math.floor(10 * min(losses) - 0.2), math.ceil(10 * max(losses) + 0.2) + 1)
+
+    def to_x(loss: float) -> float:
+        return DOTS_LEFT + DOTS_WIDTH * (10 * loss - ticks[0]) / (len(ticks) - 1)
+
+    bottom = HEADER_HEIGHT + sum(DOT_ROW_HEIGHT * len(each) + DOT_GAP for each in groups.values()) - DOT_GAP
+    height = bottom + 52
+    lines = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}"'
+        f' viewBox="0 0 {WIDTH} {height}" font-family="Helvetica, Arial, sans-serif" font-size="13">',
+        f"<title>{escape(title)}</title>",
+        f'<rect width="{WIDTH}" height="{height}" rx="8" fill="#fff"/>',
+        text(MARGIN, 26, title, style='font-size="16" font-weight="bold"'),
+        text(MARGIN, 47, subtitle, FAINT_INK),
+        text(DOTS_LEFT + DOTS_WIDTH / 2, bottom + 34, "validation loss (lower is better)", FAINT_INK, CENTERED),
+    ]
+    labeled = [tick / 10 for tick in ticks[:: 1 + len(ticks) // 12]]
+    lines += [text(to_x(loss), bottom + 14, f"{loss:.1f}", FAINT_INK, CENTERED) for loss in labeled]
+    dots: list[str] = []
+    top = HEADER_HEIGHT
+    for label, methods in groups.items():
+        lines.append(rectangle(MARGIN, top - 4, WIDTH - 2 * MARGIN, DOT_ROW_HEIGHT * len(methods) + 8, BAND_COLOR))
+        name, *details = label.splitlines()
+        lines.append(text(MARGIN + 10, top + DOT_ROW_HEIGHT / 2, name, style='font-size="14" font-weight="bold"'))
+        for number, detail in enumerate(details, 1):
+            lines.append(text(MARGIN + 10, top + DOT_ROW_HEIGHT / 2 + 18 * number, detail, FAINT_INK))
+        best = min((loss for loss in methods.values() if loss is not None), default=None)
+        for method, loss in methods.items():
+            y = top + DOT_ROW_HEIGHT / 2
+            color = METHODS.get(method, FAINT_INK)
+            lines.append(text(DOTS_LEFT - 12, y, method, METHODS.get(method, INK), 'text-anchor="end"'))
+            if loss is None:
+                dots.append(text(DOTS_LEFT, y, "failed", FAINT_INK))
+            else:
+                x = to_x(loss)
+                # A label keeps clear of the line of one machine.
+                is_left = alone is not None and 0 < to_x(alone) - x < 52 and x > DOTS_LEFT + 44
+                style = 'text-anchor="end" ' * is_left + 'font-weight="bold"' * (loss == best)
+                lines.append(rectangle(DOTS_LEFT, y - 0.5, x - DOTS_LEFT - 54 * is_left, 1, GUIDE_COLOR))
+                dots.append(f'<circle cx="{x:.1f}" cy="{y:.1f}" r="6" fill="{color}"/>')
+                dots.append(text(x + (-10 if is_left else 10), y, f"{loss:.3f}", style=style))
+            top += DOT_ROW_HEIGHT
+        top += DOT_GAP
+    if alone is not None:
+        lines.append(f'<path d="M{to_x(alone):.1f} {HEADER_HEIGHT - 6}V{bottom + 4}" stroke="{INK}" {DASHED}/>')
+        lines.append(text(to_x(alone), HEADER_HEIGHT - 15, f"one machine: {alone:.3f}", style=CENTERED))
+    return "\n".join([*lines, *dots, "</svg>\n"])
 
 
 def rectangle(x: float, y: float, width: float, height: float, color: str) -> str:

@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from docs.charts import Speedups, speedup_bars
+from docs.charts import Speedups, loss_dots, speedup_bars
 from peer.simulation.results import interpolate_speedup
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -41,6 +41,15 @@ GASLOC_LOSSES = {
     "16 peers": {"DiLoCo": 3.40, "GASLoC, two partners": 3.45, "GASLoC, one partner": 3.49},
 }
 """Validation losses in the GASLoC paper (arXiv:2606.11081), for 134M parameters and 30 steps per round."""
+
+RACE_METHODS = {
+    "alone": "one machine",
+    "peerloom": "peerloom",
+    "diloco": "torchft DiLoCo",
+    "hivemind": "hivemind",
+    "ddp": "PyTorch DDP",
+}
+RACE_NETWORKS = {"fast": "Fast network", "slow": "Slow network", "faulty": "A slow peer and a crash"}
 
 
 class Chart(NamedTuple):
@@ -200,6 +209,39 @@ def _swarm_rows(comparisons: Sequence[Result]) -> list[dict[str, Any]]:
     return [each for each in swarms.values() if "swarm" in each]
 
 
+def race(report: Result) -> str:
+    """Return the best setting of each method on each network of race.py."""
+    rows = [
+        row | {"method": RACE_METHODS[row["method"]], "network": RACE_NETWORKS.get(row["network"], "")}
+        for row in _best_of_race(report)
+    ]
+    return table({**report, "rows": rows, "columns": {**report["columns"], "settings tried": ("tried", "")}})
+
+
+def race_chart(report: Result) -> Chart:
+    """Return the losses of `race` as dots."""
+    alone = None
+    groups: dict[str, dict[str, float | None]] = defaultdict(dict)
+    for row in _best_of_race(report):
+        if row["method"] == "alone":
+            alone = row["loss"]
+            continue
+        upload = f"{float(format(row['upload_mbit'], '.2g')):,g} Mbit/s upload"
+        label = f"{RACE_NETWORKS[row['network']]}\n{upload}\n{row['round_trip_ms']:g} ms round trip"
+        groups[label][RACE_METHODS[row["method"]]] = row["loss"]
+    last = report["rows"][-1]
+    title = f"Validation loss after {last['seconds']:g} seconds on {last['peers']} peers"
+    subtitle = "nanoGPT with 0.8M parameters on emulated connections; DiLoCo gets 4 times the bandwidth"
+    return Chart(loss_dots(title, subtitle, groups, alone), f"{title}, with peerloom, DiLoCo, hivemind and DDP")
+
+
+def _best_of_race(report: Result) -> list[dict[str, Any]]:
+    runs: dict[tuple[str, str], list[Row]] = defaultdict(list)
+    for row in report["rows"]:
+        runs[row["network"], row["method"]].append(row)
+    return [{**min(each, key=lambda row: row["loss"] or math.inf), "tried": len(each)} for each in runs.values()]
+
+
 def nodes(comparison: Result, before: Result) -> str:
     """Return the runs of grids/nodes.toml, beside those of the rule that took a larger batch for faster steps."""
     tuned = [row for row in comparison["runs"] if row["algorithm"] == "ddp"]
@@ -330,6 +372,8 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "projection": projection,
     "speedups": speedups,
     "speedup_chart": speedup_chart,
+    "race": race,
+    "race_chart": race_chart,
     "nodes": nodes,
     "real_daemons": real_daemons,
     "weeks": weeks,

@@ -104,6 +104,31 @@ def test_the_papers_methods_are_compared_at_their_best_learning_rates() -> None:
     assert figures.lordo({"runs": runs}).splitlines()[2:] == ["| LoRDO | peerloom | **1** | 7 | 1.000 |"]
 
 
+def test_the_race_shows_each_methods_best_run_on_one_scale() -> None:
+    runs = [
+        ("none", "alone", 2.25),
+        ("slow", "peerloom", 2.4),
+        ("slow", "peerloom", 2.0),
+        ("slow", "diloco", None),
+        ("slow", "diloco", 3.0),
+        ("slow", "ddp", None),
+    ]
+    common = {"peers": 4, "seconds": 72.0, "upload_mbit": 0.714, "round_trip_ms": 50}
+    rows = [common | dict(zip(("network", "method", "loss"), each, strict=True)) for each in runs]
+    report = json.loads(Report("Race", {"method": ("method", ""), "loss": ("loss", ".2f")}, rows).to_json())
+    assert figures.race(report).splitlines()[4:] == [
+        "| one machine | 2.25 | 1 |",
+        "| peerloom | 2.00 | 2 |",
+        "| torchft DiLoCo | 3.00 | 2 |",
+        "| PyTorch DDP |  | 1 |",
+    ]
+    chart = ElementTree.fromstring(figures.race_chart(report).svg)
+    ours, theirs = (float(each.attrib["cx"]) for each in chart.findall("{*}circle"))
+    (line,) = chart.findall("{*}path")
+    assert float(line.attrib["d"][1:].split()[0]) == pytest.approx(ours + (theirs - ours) / 4, abs=0.1)
+    assert {"failed", "2.000", "0.71 Mbit/s upload"} <= {each.text for each in chart.findall("{*}text")}
+
+
 def test_a_chart_is_a_file_that_can_be_out_of_date(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(figures.FIGURES, "bars", lambda result: figures.Chart(f"<svg>{result}</svg>", "Bars"))
     for folder in (RESULTS, figures.PICTURES):
