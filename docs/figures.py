@@ -250,11 +250,10 @@ def _best_of_race(report: Result) -> list[dict[str, Any]]:
     return [{**min(each, key=lambda row: row["loss"] or math.inf), "tried": len(each)} for each in runs.values()]
 
 
-def nodes(comparison: Result, before: Result) -> str:
-    """Return the runs of grids/nodes.toml, beside those of the rule that took a larger batch for faster steps."""
+def nodes(comparison: Result, variants: Result) -> str:
+    """Return the runs of grids/nodes.toml, followed by those that were recorded with fewer seeds."""
     tuned = [row for row in comparison["runs"] if row["algorithm"] == "ddp"]
     baselines = [(row["seconds_simulated"], row["heldout_average"]) for row in tuned]
-    earlier = [row | {"label": f"previous rule: {row['label']}"} for row in before["runs"]]
     columns = {
         "run": ("label", ""),
         "validation loss by seed": ("losses", ""),
@@ -266,7 +265,7 @@ def nodes(comparison: Result, before: Result) -> str:
         row
         | {"losses": ", ".join(f"{loss:.3f}" for loss in row["losses"])}
         | {"speedup": interpolate_speedup(row["seconds_simulated"], row["heldout_average"], baselines)}
-        for row in (*comparison["runs"], *earlier)
+        for row in (*comparison["runs"], *variants["runs"])
     ]
     return markdown(columns, rows)
 
