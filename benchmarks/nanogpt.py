@@ -28,15 +28,14 @@ from peer.system.home import Home
 Row = dict[str, Any]
 
 STEPS = 2000
-PUBLISHED_LOSS = 1.88
 TIMEOUT_S = 3600
 
 BASELINES = {
-    (1, 500): (2e-3, 4e-3),
-    (1, 1000): (2e-3, 4e-3),
+    (1, 500): (2e-3, 4e-3, 8e-3),
+    (1, 1000): (3e-3, 5e-3),
     (1, 2000): (1e-3, 4e-3),
-    (4, 500): (4e-3,),
-    (8, 250): (4e-3,),
+    (4, 500): (5e-3, 8e-3),
+    (8, 250): (5e-3,),
 }
 """Maps the number of machines and their steps to the learning rates that are tried."""
 
