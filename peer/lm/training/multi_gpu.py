@@ -88,7 +88,7 @@ class DataParallelGradients(GradientAccumulator):
         if backend.device.type == "cuda" and backend.device.index is not None:
             torch.cuda.set_device(backend.device)  # Otherwise, every rank would also take memory on the first GPU.
         self._job = job
-        self._copies = ReplicatedModel(job, self.model, share_frozen=not task.lora)
+        self._copies = ReplicatedModel(job, self.model, share_frozen=not task.lora, roles={})
         self._parameters = causal_lm.trained_parameters(model)
         self._is_replaced = True
         job.register(self._accumulate_part, self._reduce)
