@@ -19,6 +19,7 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]
 from torch.distributed.algorithms.ddp_comm_hooks import debugging_hooks, default_hooks, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
@@ -162,7 +163,7 @@ class DiLoCo(Contestant):
                 quorum_tick_ms=20,
                 heartbeat_timeout_ms=round(400 * job.timeout_s),
             )
-        self._store = dist.TCPStore(job.address, 0, is_master=True, wait_for_workers=False)
+        self._store = TCPStore(job.address, 0, is_master=True, wait_for_workers=False)
         self._manager = torchft.Manager(
             pg=torchft.ProcessGroupGloo(timeout),
             load_state_dict=self.model.load_state_dict,
@@ -318,14 +319,14 @@ class DDP(Contestant):
         super().__init__(job, rendezvous)
         self.batch = nanogpt.BATCH * job.setting["batches"] // job.slowdown
         self.model.register_forward_hook(lambda _, __, loss: loss / job.slowdown)  # All sequences count equally.
-        self._store = dist.TCPStore(self.rendezvous, PORT, is_master=job.host == 0, wait_for_workers=False)
+        self._store = TCPStore(self.rendezvous, PORT, is_master=job.host == 0, wait_for_workers=False)
         self._due_s = self._computed_s = 0.0
 
     def connect(self) -> None:
         self._form_group(self.job.peers)
 
     def _form_group(self, size: int) -> None:
-        store = dist.PrefixStore(str(size), self._store)
+        store = PrefixStore(str(size), self._store)
         store.set(str(self.job.host), "")
         store.wait([str(host) for host in range(size)])  # Survivors notice a crash up to a timeout apart.
         timeout = timedelta(seconds=self.job.timeout_s)

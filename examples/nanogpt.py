@@ -26,7 +26,7 @@ WARMUP = 0.05  # fraction of the run
 # ---------------------------------------------------------------- the recipe, which knows nothing of peerloom
 
 TEXT = gzip.decompress(Path(__file__).with_name("shakespeare.txt.gz").read_bytes())
-CHARACTERS, TOKENS = torch.frombuffer(bytearray(TEXT), dtype=torch.uint8).unique(return_inverse=True)
+CHARACTERS, TOKENS = torch.unique(torch.frombuffer(bytearray(TEXT), dtype=torch.uint8), return_inverse=True)
 TRAIN, VALIDATION = TOKENS.tensor_split([int(0.9 * len(TOKENS))])
 
 

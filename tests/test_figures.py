@@ -125,7 +125,7 @@ def test_the_race_shows_each_methods_best_run_on_one_scale() -> None:
         ("slow", "ddp", None),
     ]
     common = {"peers": 4, "seconds": 72.0, "upload_mbit": 0.714, "round_trip_ms": 50}
-    rows = [common | dict(zip(("network", "method", "loss"), each, strict=True)) for each in runs]
+    rows = [{**common, "network": network, "method": method, "loss": loss} for network, method, loss in runs]
     report = json.loads(Report("Race", {"method": ("method", ""), "loss": ("loss", ".2f")}, rows).to_json())
     assert figures.race(report).splitlines()[4:] == [
         "| one machine | 2.25 | 1 |",

@@ -82,7 +82,7 @@ def test_every_example_is_tested_and_short() -> None:
 
 @pytest.mark.realtime
 def test_one_command_trains_nanogpt_with_two_peers(tmp_path: Path) -> None:
-    command = [sys.executable, EXAMPLES / "nanogpt.py", "--peers", "2", "--steps", "200"]
+    command = [sys.executable, str(EXAMPLES / "nanogpt.py"), "--peers", "2", "--steps", "200"]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=DEADLINE_S)
     assert ended.returncode == 0, ended.stderr
     first, second = map(float, re.findall(r"validation loss: ([\d.]+)", ended.stdout))

@@ -330,7 +330,7 @@ def test_the_settings_stay_within_their_limits(conditions: Conditions, before: O
     settings = adapt(AUTO, before, conditions)
     assert 1 - 1e-12 <= settings.gain * settings.swarm_lr_scale <= conditions.speeds.total_weight * (1 + 1e-12)
     assert settings.gain >= 1 >= settings.decay_scale
-    assert settings.lr_scale <= AUTO.max_lr_scale
+    assert settings.lr_scale <= float(AUTO.max_lr_scale)
     assert 1 <= settings.lag_steps < math.inf
     assert adapt(OuterConfig(), before, conditions).lr_scale <= 1
 
