@@ -396,7 +396,7 @@ class Replica:
             self._losses.append(loss.detach() if isinstance(loss, Tensor) else float(loss))
         seconds = self.clock.count_step(work)
         # Partners count work only up to `max_speed`, so this peer applies the same limit to itself. If its count ran
-        # ahead of theirs, its model would be taken for a fork.
+        # ahead of theirs, its model would seem to have forked.
         believed = min(work, self.max_speed * max(seconds, self.clock.step_s))
         self.state.counter = self.state.counter.add(self._peer_id, math.ceil(believed))
         self.weights_status = "trained"

@@ -380,7 +380,7 @@ class StateReplacer:
         theirs = group.summary
         state.round = theirs.round
         # The holders have kept training during the download, so their count is higher than the state's. Count this gap
-        # as recent work, so that the peer is not taken for a fork of theirs. Averaging will close it.
+        # as recent work, so that the peer does not seem to have forked from them. Averaging will close it.
         gap_tokens = max(0, theirs.tokens - state.tokens)
         state.settled_tokens = min(state.tokens - gap_tokens, max(0, theirs.tokens - theirs.recent_tokens))
         # The start time limits how much progress other peers can claim later. A peer that has trained weights therefore

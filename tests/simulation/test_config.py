@@ -160,7 +160,7 @@ def test_vary_gives_a_run_for_each_combination_named_after_its_values() -> None:
         rounds = 4
         [[run]]
         label = "a"
-        outer = { gain = 1.5, lag_rounds = 4, max_lr_scale = 1 }
+        outer = { gain = 1.5, lag_rounds = 4, max_lr_scale = "auto" }
         vary = { "exchange.codec" = ["none", "modulo"], "outer.gain" = [2, 3], non_iid = [true] }
         [[run]]
         label = "b"

@@ -49,7 +49,7 @@ def test_nothing_is_installed_from_an_address_of_peerloom() -> None:
     patterns = ("install.sh", "*.md", "docs/*.md", "examples/*.*", "peer/**/*.py", "cli/*.py")
     paths = [path for pattern in patterns for path in ROOT.glob(pattern)]
     address = re.compile(r"https?://\S+/peerloom\b|pip install peerloom")
-    assert not [path for path in paths if address.search(path.read_text())]
+    assert not [path for path in paths if address.search(path.read_text(errors="replace"))]
 
 
 def test_the_readme_begins_with_the_commands_that_work_in_a_fresh_clone() -> None:
