@@ -36,10 +36,10 @@ worse than this peer's, but that is no reason to distrust it.
 """
 
 MIN_COUNTED_SHARE = 0.1
-"""Fraction of a delta that must be applied for all of the partner's work to be added to this peer's work counter.
+"""Fraction of a delta that must be applied for the partner's work to be added to this peer's work counter.
 
-If clipping and distrust leave less of the delta, the work is counted in proportion. No work is counted if the trust
-alone is below this value, because even a small part of a false count could be huge.
+If clipping and distrust leave less, nothing is counted. Counting in proportion would credit a peer with a part of a
+much faster partner's work that its weights do not hold, and such a model could replace better ones.
 """
 
 MAX_SLOW_PULL = 1 / 3
@@ -129,9 +129,8 @@ class DeltaQueue:
             batches = range(len(delta.layout.batches))
             sample = delta.take_sample(self._random.sample(batches, len(batches))) if is_measured else None
             replica.add_delta(delta, exchange.factor)
-            if exchange.trust >= MIN_COUNTED_SHARE:
-                share = min(1.0, exchange.trust * unclipped_share / MIN_COUNTED_SHARE)
-                replica.count_exchange(work, exchange.slices, self._slices, share)
+            if exchange.trust * unclipped_share >= MIN_COUNTED_SHARE:
+                replica.count_exchange(work, exchange.slices, self._slices)
             if sample is not None:
                 slopes = math.nan, math.nan
                 # The current gradient serves as g_before only if its step was taken after the exchange ended. An older

@@ -401,7 +401,7 @@ class Replica:
         self.state.counter = self.state.counter.add(self._peer_id, math.ceil(believed))
         self.weights_status = "trained"
 
-    def count_exchange(self, work: WorkCounter, slices: Sequence[int], slice_count: int, share: float = 1.0) -> None:
+    def count_exchange(self, work: WorkCounter, slices: Sequence[int], slice_count: int) -> None:
         """Add the partner's work to the counter after its delta has been applied.
 
         The partner's counter cannot be verified, so the count grows no faster than if all other peers worked at
@@ -415,7 +415,7 @@ class Replica:
         since_s = max(self._counted_until_s, now_s - self._spreading_rounds * (self.clock.round_s or LIFE_S))
         max_gain = max(0.0, now_s - since_s) * max_per_s if max_per_s < math.inf else math.inf
         before = state.tokens
-        state.counter = state.counter.merge(work, slices, slice_count, max_gain, share)
+        state.counter = state.counter.merge(work, slices, slice_count, max_gain)
         self._counted_until_s = since_s + (state.tokens - before) / max_per_s
 
     @property

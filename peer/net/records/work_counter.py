@@ -76,7 +76,7 @@ class WorkCounter:
         return WorkCounter(self._keys, self._expand(self._keys, slice_count)[list(slices)])
 
     def merge(
-        self, rows: WorkCounter, slices: Sequence[int], slice_count: int, max_gain: float = math.inf, share: float = 1.0
+        self, rows: WorkCounter, slices: Sequence[int], slice_count: int, max_gain: float = math.inf
     ) -> WorkCounter:
         """Return the counter after an exchange.
 
@@ -85,16 +85,13 @@ class WorkCounter:
             slices: The slices that have been averaged.
             slice_count: Number of slices of the model.
             max_gain: Limit on the growth of `total`. Work that exceeds it is counted in a later exchange.
-            share: The fraction of the missing work that is counted. It is below 1 if clipping or distrust has left only
-                a small part of the delta.
         """
         keys = np.union1d(self._keys, rows._keys)
         counts = self._expand(keys, slice_count)
         gains = np.zeros_like(counts)
         gains[list(slices)] = (rows._expand(keys, len(slices)) - counts[list(slices)]).clip(min=0)
-        gain = gains.sum(dtype=float) / slice_count
-        if (counted := min(share * gain, max_gain)) < gain:
-            gains = (gains * (counted / gain)).astype(np.int64)
+        if (gain := gains.sum(dtype=float) / slice_count) > max_gain:
+            gains = (gains * (max_gain / gain)).astype(np.int64)
         return _drop_smallest(keys, counts + gains)
 
     def limit(self, max_total: float) -> WorkCounter:
