@@ -55,6 +55,9 @@ REWRITTEN_ROWS = {
 }
 """By template, the rows in whose earlier turns TRL's variant keeps a <think> block that the template omits."""
 
+OWN_REASONING_FORMAT = {"Gemma 4", "Ministral 3"}
+"""Families whose templates take a <think> block for a part of the answer, so it must be trained like the field."""
+
 
 @pytest.fixture(scope="module", params=FAMILIES)
 def family(request: pytest.FixtureRequest) -> Family:
@@ -141,11 +144,12 @@ def test_conversations_have_the_ids_of_transformers_and_the_labels_of_trl(
     found = {name: our_example(tokenizer, row) for name, row in ROWS.items()}
     ours = {name: example for name, example in found.items() if example}
     assert found.keys() - ours.keys() == REFUSED_ROWS.get(family.template, set())
+    rows = ROWS | ({"think block": ROWS["reasoning field"]} if family.title in OWN_REASONING_FORMAT else {})
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("transformers.utils.chat_template_utils.datetime", FixedDate)
-        trl = examples_of_trl(base, family, {name: ROWS[name] for name in ours}, tmp_path)
+        trl = examples_of_trl(base, family, {name: rows[name] for name in ours}, tmp_path)
         for name, (ids, labels) in ours.items():
-            row = ROWS[name]
+            row = rows[name]
             variables = {"tools": row.get("tools"), **row.get("chat_template_kwargs", {})}
             messages = row.get("messages") or row["prompt"] + row["completion"]
             assert ids == theirs.apply_chat_template(messages, return_dict=False, **variables), name
