@@ -75,7 +75,8 @@ async def request_store(
 ) -> bool:
     """Ask a node to store a value without local validation; return whether it did. `packed` is msgpack data."""
     hivemind = hivemind_node.load_hivemind()
-    answer = await node_of(sender)._dht.protocol.call_store(
+    answer = await import_hivemind("dht.protocol").DHTProtocol.call_store(
+        node_of(sender)._dht.protocol,
         node_of(receiver)._p2p.peer_id,
         [hivemind.DHTID.generate(key)],
         [hivemind.MSGPackSerializer.dumps(value) if packed is None else packed],
@@ -179,6 +180,14 @@ async def test_burst_of_new_nodes_does_not_trigger_repeated_storage_scans(start:
     assert searches == 1
     assert protocol.storage is storage
     assert len(protocol.routing_table.uid_to_peer_id) == 5
+
+
+async def test_a_record_is_published_although_a_full_node_refuses_it(start: StartNode) -> None:
+    full = await start("full")
+    node_of(full)._dht.protocol.storage.store_subkey = lambda *_: False
+    sender = await start("sender", bootstraps=local(full))
+    assert count_neighbors(sender) == 1
+    assert await sender.publish(sign_record(record(OTHER), OTHER))
 
 
 async def test_an_old_record_cannot_undo_a_withdrawal(start: StartNode) -> None:
