@@ -96,7 +96,7 @@ class Admission:
         # If two peers make offers to each other at the same time, each offer holds slices that the other one asks for.
         # To break the tie, the peer with the larger id treats the slices of its own offer as free.
         yielded = exchanges.unanswered(partner) if partner < self._members.peer_id else ()
-        free = exchanges.slices_for(partner, except_for=yielded)
+        free = exchanges.free_slices(partner, except_for=yielded)
         # Only accepted exchanges count toward the quota. If unanswered offers counted too, two peers that are dialing
         # each other would both decline.
         quota = exchanges.slice_quota(partner, exchanges.accepted)
@@ -114,7 +114,7 @@ class Admission:
         """
         if refusal is NO_BUDGET:
             return min(self._pacer.refill_s(self._is_early(partner, offer)) + self._turn_wait_s(offer), LONGEST_REST_S)
-        is_exhausted = refusal is BUSY if refusal else self._pacer.is_in_debt or not self._exchanges.free_slices()
+        is_exhausted = refusal is BUSY if refusal else self._pacer.is_in_debt or not self._exchanges.has_free_slices
         return min(self._turn_wait_s(offer), LONGEST_REST_S) if is_exhausted else 0.0
 
     def _turn_wait_s(self, offer: Offer) -> float:

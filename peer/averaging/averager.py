@@ -13,7 +13,6 @@ Either both sides of an exchange apply the same delta with opposite signs, or ne
 from __future__ import annotations
 
 import asyncio
-import math
 import random
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
@@ -162,9 +161,8 @@ class Averager:
         self._errors = ErrorAlarm(events)
         self._outcomes = FIFOCache[bytes, bool](MAX_OUTCOMES)
         self._deltas = DeltaQueue(replica, self._stats, self._model.count, random.Random(runtime.rng().randbytes(16)))
-        self._random = random.Random(members.peer_id)
-        self._open = OpenExchanges(members, replica, self.trust, self._deltas, self._model.count, self._random)
-        self.matchmaker = Matchmaker(members, replica, self._stats, self._open, self._random)
+        self._open = OpenExchanges(members, replica, self.trust, self._deltas, self._model.count)
+        self.matchmaker = Matchmaker(members, replica, self._stats, self._open, random.Random(members.peer_id))
         admission = AuxiliaryAdmission if replica.is_auxiliary else Admission
         self._admission = admission(members, replica, self._stats, self._open, self.pacer)
         self._local_admission = Admission(members, replica, self._stats, self._open, self._pacers.local)
@@ -208,7 +206,7 @@ class Averager:
         if self._leaving or not self._makes_offers:
             return None
         due = [each for each in self._pacers.active if each.slices_to_offer()]
-        if not due or self._open.is_busy or not self._open.free_slices():
+        if not due or self._open.is_busy or not self._open.has_free_slices:
             return None
         for pacer in due:
             if isinstance(partner := self.matchmaker.choose(pacer, pacer is self._pacers.local), Member):
@@ -342,19 +340,16 @@ class Averager:
         exchange.is_relayed = is_relayed
         pacer = self._pacers.select(exchange.is_local)
         exchange.revision = self._replica.status.revision
-        free = self._open.slices_for(exchange.partner)
+        free = self._open.free_slices(exchange.partner)
         quota = self._open.slice_quota(exchange.partner, [each for each in self._open if each is not exchange])
         if not (count := min(1 + pacer.affordable_slices, pacer.max_offer(len(free), self._rtt_s), quota)):
             exchange.declined = BUSY
             return None
-        if self._replica.status.is_done:
-            # After the last step, exchanges follow a very regular pattern, in which each partner might always get the
-            # same half of the model. A random size breaks that pattern.
-            count = self._random.randint(math.ceil(count / 2), count)
         # Only the first few free slices are reserved. If there are other peers, the offer nevertheless lists all free
         # slices, because the responder may be exchanging the reserved ones with a third peer.
         exchange.slices = free[: max(2 * count, MIN_HELD_SLICES)]
-        exchange.projections = [] if exchange.is_auxiliary else self._find_projections(count)[: 2 * count]
+        if not exchange.is_auxiliary:
+            exchange.projections = self._find_projections(exchange.partner, count)[: 2 * count]
         offer = Offer(
             protocol=PROTOCOL,
             run_id=self._run.run_id,
@@ -380,7 +375,7 @@ class Averager:
         exchange.declined = check_answer(offer, answer)
         if exchange.declined is None:
             is_current = exchange.revision == self._replica.status.revision
-            is_free = set(answer.slices) <= set(self._open.free_slices(except_for=[exchange]))
+            is_free = set(answer.slices) <= set(self._open.free_slices(exchange.partner, except_for=[exchange]))
             protocol = self._begin(exchange, answer, offer.summary.work_weight, answer.work_weight)
             protocol.partner_work = WorkCounter.from_wire(answer.counter)
             self._pacers.select(exchange.is_local).record_offer(len(answer.slices))
@@ -444,7 +439,7 @@ class Averager:
             compute_ms=self._compute_ms(len(slices)),
             work_weight=own.work_weight,
             slices=slices,
-            projections=choose_slices(offer.projections, self._find_projections(len(slices)), len(slices)),
+            projections=choose_slices(offer.projections, self._find_projections(partner, len(slices)), len(slices)),
             swapped=should_swap(offer, self._pacers.select(is_local).allowance),
         )
         answer.one_bit = answer.swapped and admission.choose_one_bit(offer)
@@ -470,12 +465,12 @@ class Averager:
 
     # ------------------------------------------------------------------ from the accepted offer to the delta
 
-    def _find_projections(self, slices: int) -> list[int]:
+    def _find_projections(self, partner: str, slices: int) -> list[int]:
         """Return the groups of matrices that an exchange of that many slices may project, in order of preference."""
         replica = self._replica
         if slices > MAX_PROJECTING_SLICES or replica.status.is_done or not replica.bases.current:
             return []
-        return [index for index in self._open.free_projections() if index < self._projected.count]
+        return [index for index in self._open.free_projections(partner) if index < self._projected.count]
 
     def _begin(self, exchange: Exchange, answer: Answer, own_weight: float, claimed_weight: float) -> ExchangeProtocol:
         """Start the protocol of an accepted exchange, and return it."""

@@ -1,7 +1,7 @@
 """Validation of offers and answers, and the choice of the slices to exchange.
 
 The initiator offers its free slices, and states how many of them its bandwidth allows. The responder chooses those that
-both have exchanged least recently. The checks return None on success, or a `Refusal` that states the reason.
+rank highest for both. The checks return None on success, or a `Refusal` that states the reason.
 """
 
 from __future__ import annotations
@@ -103,10 +103,10 @@ def _is_subset(slices: Sequence[int], allowed: Sequence[int]) -> bool:
 
 
 def choose_slices(offered: Sequence[int], free: Sequence[int], count: int) -> list[int]:
-    """Choose up to `count` slices that are free on both sides, preferring those that both have waited for the longest.
+    """Choose up to `count` slices that are free on both sides, preferring those that rank highest for both.
 
     Args:
-        offered: The initiator's free slices, starting with the least recently exchanged one.
+        offered: The initiator's free slices, in its order of preference (see `peer.averaging.slices.SliceOrder`).
         free: The responder's free slices, in the same kind of order.
         count: Maximum number of slices.
     """

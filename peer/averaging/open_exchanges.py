@@ -11,7 +11,6 @@ but they cannot increase the distance between two peers.
 from __future__ import annotations
 
 import math
-import random
 from collections.abc import Iterator, Sequence
 
 from peer.averaging.delta_queue import DeltaQueue
@@ -41,12 +40,6 @@ MAX_TOTAL_PULL = 2 / 3
 Each of them has read the weights before the others' deltas arrive, so a larger sum would overshoot.
 """
 
-ORDER_JITTER = 3.0
-"""Maximum random offset that is added to a slice's position in the order of preference.
-
-Partners take turns, so in a fixed order each would always get the same slices, and no slice would reach all peers.
-"""
-
 MIN_HOLD_S = 10.0
 """An exchange holds its slices for one round or this many seconds, whichever is longer.
 
@@ -63,20 +56,13 @@ class OpenExchanges:
     Args:
         deltas: Holds the exchanges that have ended, but whose deltas have not been applied yet.
         slices: Number of slices of the model.
-        generator: Randomizes the order in which slices are offered and accepted.
 
     Attributes:
         is_suspended: Whether the state is being replaced, so that no exchange may read it.
     """
 
     def __init__(
-        self,
-        members: MemberList,
-        replica: Replica,
-        trust: PartnerTrust,
-        deltas: DeltaQueue,
-        slices: int,
-        generator: random.Random,
+        self, members: MemberList, replica: Replica, trust: PartnerTrust, deltas: DeltaQueue, slices: int
     ) -> None:
         self.is_suspended = False
         self._members = members
@@ -85,7 +71,6 @@ class OpenExchanges:
         self._deltas = deltas
         self._slices = slices
         self._max_open = MAX_AUXILIARY_OPEN if replica.is_auxiliary else MAX_OPEN
-        self._random = generator
         self._exchanges: list[Exchange] = []
         self._order = SliceOrder(slices)
         self._projection_order = SliceOrder(GROUPS)
@@ -130,16 +115,12 @@ class OpenExchanges:
         return [each for each in self if each.partner == partner and each.protocol is None]
 
     def hold(self, exchange: Exchange) -> None:
-        """Reserve the slices of an accepted exchange for a limited time, and record them as recently exchanged.
-
-        Neither is done for a distrusted partner. Its delta will mostly be discarded, so the slices still need
-        averaging.
-        """
-        exchange.held_until_s = runtime.monotonic()
-        if self._trust.is_trusted(exchange.partner):
-            exchange.held_until_s += max(MIN_HOLD_S, self._replica.status.round_s)
-            self._order.record(exchange.slices)
-            self._projection_order.record(exchange.projections)
+        """Record an accepted exchange in the order of slices, and reserve them if its partner is trusted."""
+        is_trusted = self._trust.is_trusted(exchange.partner)
+        hold_s = max(MIN_HOLD_S, self._replica.status.round_s) if is_trusted else 0.0
+        exchange.held_until_s = runtime.monotonic() + hold_s
+        self._order.record(exchange.partner, exchange.slices, is_trusted)
+        self._projection_order.record(exchange.partner, exchange.projections, is_trusted)
 
     def evict_stalled(self) -> None:
         """If all slots are taken, abort the oldest exchange that no longer holds its slices."""
@@ -148,14 +129,20 @@ class OpenExchanges:
         if overdue := [each for each in active if each.held_until_s <= runtime.monotonic()]:
             overdue[0].abandon(Refusal("silent", "the exchange was too slow, and its slot was needed"))
 
-    def free_slices(self, except_for: Sequence[Exchange] = ()) -> list[int]:
-        """Return the slices that no exchange holds and that have no pending delta, least recently exchanged first."""
-        held = {index for each in self._holding if each not in except_for for index in each.slices}
-        return self._order.stalest(held)
+    @property
+    def has_free_slices(self) -> bool:
+        """Whether any slice is neither held by an exchange nor waiting for a delta."""
+        return len({index for each in self._holding for index in each.slices}) < self._slices
 
-    def free_projections(self) -> list[int]:
+    def free_slices(self, partner: str, except_for: Sequence[Exchange] = ()) -> list[int]:
+        """Return the free slices, in the order of preference for an exchange with a partner."""
+        held = {index for each in self._holding if each not in except_for for index in each.slices}
+        return self._order.for_partner(partner, held)
+
+    def free_projections(self, partner: str) -> list[int]:
         """Return the groups of projected matrices that are free, like `free_slices`."""
-        return self._projection_order.stalest({index for each in self._holding for index in each.projections})
+        held = {index for each in self._holding for index in each.projections}
+        return self._projection_order.for_partner(partner, held)
 
     def shareable_slices(self, pull: float) -> set[int]:
         """Return the slices that are free, or that can take part in another exchange with the given pull."""
@@ -164,18 +151,6 @@ class OpenExchanges:
             for index in exchange.slices:
                 totals[index] += exchange.pull
         return {index for index, total in enumerate(totals) if not total or total + pull <= MAX_TOTAL_PULL}
-
-    def slices_for(self, partner: str, except_for: Sequence[Exchange] = ()) -> list[int]:
-        """Return the free slices in order of preference.
-
-        A distrusted partner gets a random order. Its exchanges are not recorded by `hold`, so it would otherwise get
-        the same slices again and again.
-        """
-        free = self.free_slices(except_for)
-        if not self._trust.is_trusted(partner):
-            return self._random.sample(free, len(free))
-        jitter = ORDER_JITTER if len(self._members.live) > 1 else 0.0
-        return sorted(free, key=lambda index: free.index(index) + self._random.uniform(0.0, jitter))
 
     def slice_quota(self, partner: str, counted: Sequence[Exchange]) -> int:
         """Return the maximum number of slices for another exchange with a partner, given the `counted` exchanges.

@@ -12,11 +12,15 @@ shape is treated as a matrix: a vector as one row, and a convolution's kernel as
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise, product
 from typing import NamedTuple
 
+from cachetools import LRUCache
 from torch import Tensor
+
+from peer.averaging.partners import MAX_PARTNERS
 
 MAX_SLICES = 16
 """Number of slices. A model has fewer slices only if it has fewer pieces."""
@@ -93,15 +97,27 @@ def _limit_size(part: Piece) -> Iterator[Piece]:
 
 
 class SliceOrder:
-    """Tracks the order in which slices were last exchanged, so that the least recently exchanged ones come next."""
+    """Decides which slices to exchange with a partner next.
+
+    Each pair of peers goes through all slices before it repeats one, starting with those that have waited the longest.
+    The waiting time alone would not do: partners take turns, so each could get the same slices every time, and those
+    slices would never be averaged across the whole swarm.
+    """
 
     def __init__(self, count: int) -> None:
-        self._order = list(range(count))
+        self._stalest_first = list(range(count))
+        self._exchanges = LRUCache[str, Counter[int]](MAX_PARTNERS)  # how often each partner has had each slice
 
-    def stalest(self, excluded: set[int]) -> list[int]:
-        """Return the slices that are not excluded, starting with the one that was exchanged least recently."""
-        return [index for index in self._order if index not in excluded]
+    def for_partner(self, partner: str, excluded: Collection[int] = ()) -> list[int]:
+        """Return the slices that are not excluded, in order of preference."""
+        exchanges = self._exchanges.get(partner, Counter())
+        return sorted((index for index in self._stalest_first if index not in excluded), key=exchanges.__getitem__)
 
-    def record(self, slices: Sequence[int]) -> None:
-        """Record that an exchange of the given slices has started."""
-        self._order = [index for index in self._order if index not in slices] + list(slices)
+    def record(self, partner: str, slices: Sequence[int], is_trusted: bool = True) -> None:
+        """Record that an exchange has started.
+
+        The delta of a distrusted partner will mostly be discarded, so its slices keep their place for other partners.
+        """
+        self._exchanges.setdefault(partner, Counter()).update(slices)
+        if is_trusted:
+            self._stalest_first = [index for index in self._stalest_first if index not in slices] + list(slices)

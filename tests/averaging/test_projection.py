@@ -204,9 +204,8 @@ async def test_scripts_project_each_group_in_one_exchange_at_a_time_and_end_on_o
     swarm = MemorySwarm(
         tmp_path, peer.Run("projected", rounds=8, round_seconds=10, exchange=peer.ExchangeConfig(rank=RANK))
     )
-    # With exactly equal uploads, the peers take turns in a fixed cycle, in which the final averaging can stall.
-    for name, kbit in {"ann": 100, "ben": 113, "cat": 131, "dan": 149}.items():
-        script = Script(swarm, name, max_upload=f"{kbit}kbit")
+    for name in ("ann", "ben", "cat", "dan"):
+        script = Script(swarm, name, max_upload="100kbit")  # Equal uploads make the peers take turns in a fixed cycle.
         torch.manual_seed(0)
         script.model = nn.Sequential(*(nn.Linear(*each) for each in [(64, 256), (256, 256), (256, 256), (256, 64)]))
         script.loss_of = loss_of
