@@ -254,13 +254,13 @@ async def train_swarm(task: Task, run: peer.Run, folder: Path) -> dict[str, Any]
 
 
 def define_run(task: Task, split: str, options: Namespace) -> peer.Run:
-    """Return the run. It has fewer exchanges than the default, because they would take most of the CPU time."""
+    """Return the run."""
     return peer.Run(
         "fashion-mnist",
         rounds=ROUNDS,
         inner_steps=task.round_steps(task.size / PEERS),
         peers=PEERS,
-        exchange=peer.ExchangeConfig(per_round=options.exchanges, non_iid=split != "iid"),
+        exchange=peer.ExchangeConfig(non_iid=split != "iid"),
         outer=peer.OuterConfig(gain=options.gain or "auto"),
     )
 
@@ -288,7 +288,7 @@ def measure(options: Namespace, folder: Path) -> Report:
         methods = {"peerloom": swarm, "FedAvg": fedavg, "FedAvg, published by Flower": published}
         rows += [{"split": name, "method": method, **row} for method, row in methods.items()]
         if swarm["sent_mb"] > fedavg["sent_mb"]:
-            failures.append(f"{name}: a peer has uploaded more than a client of FedAvg; lower --exchanges")
+            failures.append(f"{name}: a peer has uploaded more than a client of FedAvg")
         if not swarm["is_one_model"]:
             failures.append(f"{name}: the peers have not confirmed that they hold the same model")
     columns = {
@@ -307,7 +307,6 @@ if __name__ == "__main__":
     parser.add_argument("--data", type=Path, default=DATA, metavar="FOLDER", help="folder of the four IDX files")
     parser.add_argument("--split", choices=SPLITS, help="run only this split")
     parser.add_argument("--epochs", type=float, default=6.4, help=f"Flower trains for {PUBLISHED_EPOCHS}")
-    parser.add_argument("--exchanges", type=int, default=6, help="maximum number of exchanges per peer and round")
     parser.add_argument("--gain", type=float, help="a fixed gain instead of the automatic one")
     parser.add_argument("--keep-momentum", action="store_true", help="run only FedAvg, without resetting the momentum")
     parser.add_argument("--seed", type=int, default=0, help="seed of the initial weights, the batches and the swarm")
