@@ -28,6 +28,9 @@ from examples import nanogpt
 
 PORT = 29_500
 
+MAX_FINISH_S = 45.0
+"""Time after which the final averaging is stopped. DiLoCo needs about as long for its last round on the slow network."""
+
 
 @dataclass(frozen=True)
 class Job:
@@ -106,9 +109,7 @@ class Peerloom(Contestant):
     """`peer.Optimizer`. The setting may override fields of `peer.OuterConfig` and `peer.ExchangeConfig`."""
 
     MODULES = ("peer.optimizer", "peer.swarm")
-    ROUND_S = 5
-    MAX_FINISH_S = 30.0
-    """Time after which the final averaging is stopped. DiLoCo and hivemind need about as long on the slow network."""
+    ROUND_S = 20
 
     def __init__(self, job: Job, rendezvous: str) -> None:
         super().__init__(job, rendezvous)
@@ -134,7 +135,7 @@ class Peerloom(Contestant):
         self._optimizer.step()
 
     def finish(self) -> None:
-        threading.Timer(self.MAX_FINISH_S, self._swarm.stop).start()
+        threading.Timer(MAX_FINISH_S, self._swarm.stop).start()
         self._optimizer.finish()
 
 
@@ -258,7 +259,9 @@ class Hivemind(Contestant):
         if job.setting["bits"] == 8:
             codecs.Uniform8BitQuantization.extract = staticmethod(_extract_8_bits)
             compression = codecs.SizeAdaptiveCompression(4096, compression, codecs.Uniform8BitQuantization())
-        matchmaking_s = min(5.0, job.timeout_s / 2)  # A complete group starts at once.
+        matchmaking_s = job.setting.get(
+            "matchmaking_s", min(5.0, job.timeout_s / 2)
+        )  # A complete group starts at once.
         self._optimizer = hivemind.Optimizer(
             dht=self._dht,
             run_id="race",
@@ -270,7 +273,11 @@ class Hivemind(Contestant):
             matchmaking_time=matchmaking_s,
             next_chunk_timeout=job.timeout_s,
             state_averaging_compression=compression,
-            averager_opts={"request_timeout": 0.6 * matchmaking_s, "target_group_size": job.peers},
+            averager_opts={
+                "request_timeout": 0.6 * matchmaking_s,
+                "target_group_size": job.peers,
+                "part_size_bytes": 1024 * job.setting.get("part_kb", 512),
+            },
             tracker_opts={"default_refresh_period": 1.0, "max_refresh_period": 2.0, "metadata_expiration": 10.0},
             verbose=True,
         )
@@ -286,7 +293,8 @@ class Hivemind(Contestant):
             self._unreported_steps = 0
 
     def finish(self) -> None:
-        """Complete the current round, and average until one group has included all peers."""
+        """Complete the current round, and average until one group has included all peers, or the time is up."""
+        end_s = time.monotonic() + MAX_FINISH_S
         averager = self._optimizer.state_averager
         averager.step(wait_for_delayed_updates=True)
         control = self._optimizer.scheduled_state
@@ -294,7 +302,8 @@ class Hivemind(Contestant):
             if control is None or control.triggered or control.done():
                 control = averager.schedule_step(gather=averager.local_epoch, timeout=60)
             averager.step(averaging_round=True, delay_averaging=False, averaging_control=control)
-            if not self.job.host and not control.exception() and len(control.result()) >= self.job.survivors:
+            is_complete = not control.exception() and len(control.result()) >= self.job.survivors
+            if not self.job.host and (is_complete or time.monotonic() > end_s):
                 return
 
 

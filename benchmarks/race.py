@@ -71,30 +71,28 @@ NETWORKS = {
 }
 
 
-def diloco(steps: int, fragments: int, delay: int, outer_lr: float, momentum: float) -> Row:
+def diloco(lr: float, steps: int, fragments: int, delay: int, momentum: float) -> Row:
     """Return a setting of DiLoCo."""
-    return {"lr": 1, "steps": steps, "fragments": fragments, "delay": delay, "outer_lr": outer_lr, "momentum": momentum}
+    return {"lr": lr, "steps": steps, "fragments": fragments, "delay": delay, "outer_lr": 1.0, "momentum": momentum}
 
 
 CANDIDATES: dict[str, dict[str, list[Row]]] = {
-    ALONE: {"none": [{"lr": 1}, {"lr": 0.5}, {"lr": 2}]},
-    "peerloom": {
-        name: [{"lr": 1}, {"lr": 1, "max_lr_scale": 8}, {"lr": 1, "codec": "none"} if name == "fast" else {"lr": 2}]
-        for name in NETWORKS
-    },
+    ALONE: {"none": [{"lr": 2}, {"lr": 3}]},
+    "peerloom": {name: [{"lr": 1}] for name in NETWORKS},
     "diloco": {
-        "fast": [diloco(8, 1, 0, 1.0, 0.6), diloco(16, 1, 0, 0.7, 0.8), diloco(8, 1, 0, 1.0, 0.6) | {"lr": 2}],
-        "slow": [diloco(92, 4, 22, 0.9, 0.5), diloco(92, 4, 22, 1.0, 0.2) | {"lr": 2}, diloco(92, 4, 22, 0.7, 0.9)],
-        "faulty": [diloco(48, 4, 8, 1.0, 0.5), diloco(32, 2, 12, 0.8, 0.7), diloco(48, 4, 8, 1.0, 0.5) | {"lr": 2}],
+        "fast": [diloco(1.5, 8, 1, 0, 0.3), diloco(2, 4, 1, 0, 0.1)],
+        "slow": [diloco(1.5, 92, 4, 22, 0.3), diloco(1, 92, 4, 22, 0.6)],
+        "faulty": [diloco(1.5, 48, 4, 8, 0.3), diloco(1, 32, 2, 12, 0.6)],
     },
     "hivemind": {
-        name: [{"lr": lr, "steps": steps, "bits": bits} for lr, steps in ((1.5, 12), (1, 12), (2.5, 24))]
-        for name, bits in (("fast", 16), ("slow", 8), ("faulty", 8))
+        "fast": [{"lr": 2, "steps": 12, "bits": 16}, {"lr": 1.25, "steps": 6, "bits": 16}],
+        "slow": [{"lr": lr, "steps": 12, "bits": 8, "part_kb": 32, "matchmaking_s": 10} for lr in (1.5, 1)],
+        "faulty": [{"lr": 1.5, "steps": 12, "bits": 8}, {"lr": 1, "steps": 12, "bits": 8, "part_kb": 64}],
     },
     "ddp": {
-        "fast": [{"lr": lr, "batches": 1} for lr in (1, 2, 0.5)],
-        "slow": [{"lr": lr, "batches": 1, "rank": rank} for lr, rank in ((1, 2), (2, 1), (1, 4))],
-        "faulty": [{"lr": lr, "batches": 1, "rank": rank} for lr, rank in ((1, 4), (2, 4), (1, 8))],
+        "fast": [{"lr": lr, "batches": 1} for lr in (2, 3)],
+        "slow": [{"lr": lr, "batches": 1, "rank": rank} for lr, rank in ((1, 2), (0.5, 1))],
+        "faulty": [{"lr": lr, "batches": 1, "rank": rank} for lr, rank in ((1, 4), (0.5, 2))],
     },
 }
 """Method → network → settings, the most promising first. "lr" is a multiple of the recipe's learning rate."""
@@ -357,7 +355,7 @@ def list_entries(options: Namespace) -> list[Entry]:
     for number in range(options.candidates):
         for name in ("none", *options.networks):
             network = NETWORKS.get(name)
-            for method in (each for each in options.methods if name in CANDIDATES[each]):
+            for method in (each for each in options.methods if number < len(CANDIDATES[each].get(name, ()))):
                 setting = CANDIDATES[method][name][number]
                 entry = Entry(
                     method=method,
@@ -415,11 +413,11 @@ if __name__ == "__main__":
     add = parser.add_argument
     add("--methods", nargs="+", choices=CANDIDATES, default=list(CANDIDATES), help="(default: all)")
     add("--networks", nargs="+", choices=NETWORKS, default=list(NETWORKS), help="(default: all)")
-    add("--candidates", type=int, choices=(1, 2, 3), default=3, help="settings per method and network (default: 3)")
+    add("--candidates", type=int, choices=(1, 2), default=2, help="settings per rival and network (default: 2)")
     add("--peers", type=int, default=4, help="(default: %(default)s)")
-    add("--seconds", type=float, default=75.0, help="duration of training (default: %(default)s)")
-    add("--step-seconds", type=float, default=0.3, help="duration of a padded step (default: %(default)s)")
+    add("--seconds", type=float, default=200.0, help="duration of training (default: %(default)s)")
+    add("--step-seconds", type=float, default=0.4, help="duration of a padded step (default: %(default)s)")
     add("--timeout", type=float, default=5.0, help="rivals' failure timeout on the faulty network (default: 5 s)")
-    add("--patience", type=float, default=90.0, help="time limit for starting, and for finishing (default: 90 s)")
+    add("--patience", type=float, default=150.0, help="time limit for starting, and for finishing (default: 150 s)")
     add("--retry", action="store_true", help="repeat the runs in --keep that have failed")
     run_benchmark(parser, measure)
