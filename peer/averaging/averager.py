@@ -161,8 +161,9 @@ class Averager:
         self._errors = ErrorAlarm(events)
         self._outcomes = FIFOCache[bytes, bool](MAX_OUTCOMES)
         self._deltas = DeltaQueue(replica, self._stats, self._model.count, random.Random(runtime.rng().randbytes(16)))
-        self._open = OpenExchanges(members, replica, self.trust, self._deltas, self._model.count)
-        self.matchmaker = Matchmaker(members, replica, self._stats, self._open, random.Random(members.peer_id))
+        generator = random.Random(members.peer_id)
+        self._open = OpenExchanges(members, replica, self.trust, self._deltas, self._model.count, generator)
+        self.matchmaker = Matchmaker(members, replica, self._stats, self._open, generator)
         admission = AuxiliaryAdmission if replica.is_auxiliary else Admission
         self._admission = admission(members, replica, self._stats, self._open, self.pacer)
         self._local_admission = Admission(members, replica, self._stats, self._open, self._pacers.local)

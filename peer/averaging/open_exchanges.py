@@ -11,6 +11,7 @@ but they cannot increase the distance between two peers.
 from __future__ import annotations
 
 import math
+import random
 from collections.abc import Iterator, Sequence
 
 from peer.averaging.delta_queue import DeltaQueue
@@ -40,6 +41,12 @@ MAX_TOTAL_PULL = 2 / 3
 Each of them has read the weights before the others' deltas arrive, so a larger sum would overshoot.
 """
 
+ORDER_JITTER = 3.0
+"""Maximum random offset that is added to a slice's position in the order of preference.
+
+Three peers with the same order that make offers at the same time would otherwise all pick the same slice, and abort.
+"""
+
 MIN_HOLD_S = 10.0
 """An exchange holds its slices for one round or this many seconds, whichever is longer.
 
@@ -56,13 +63,20 @@ class OpenExchanges:
     Args:
         deltas: Holds the exchanges that have ended, but whose deltas have not been applied yet.
         slices: Number of slices of the model.
+        generator: Randomizes the order in which slices are offered and accepted.
 
     Attributes:
         is_suspended: Whether the state is being replaced, so that no exchange may read it.
     """
 
     def __init__(
-        self, members: MemberList, replica: Replica, trust: PartnerTrust, deltas: DeltaQueue, slices: int
+        self,
+        members: MemberList,
+        replica: Replica,
+        trust: PartnerTrust,
+        deltas: DeltaQueue,
+        slices: int,
+        generator: random.Random,
     ) -> None:
         self.is_suspended = False
         self._members = members
@@ -72,8 +86,8 @@ class OpenExchanges:
         self._slices = slices
         self._max_open = MAX_AUXILIARY_OPEN if replica.is_auxiliary else MAX_OPEN
         self._exchanges: list[Exchange] = []
-        self._order = SliceOrder(slices)
-        self._projection_order = SliceOrder(GROUPS)
+        self._order = SliceOrder(slices, generator)
+        self._projection_order = SliceOrder(GROUPS, generator)
 
     def __iter__(self) -> Iterator[Exchange]:
         return iter(self._exchanges)
@@ -137,7 +151,7 @@ class OpenExchanges:
     def free_slices(self, partner: str, except_for: Sequence[Exchange] = ()) -> list[int]:
         """Return the free slices, in the order of preference for an exchange with a partner."""
         held = {index for each in self._holding if each not in except_for for index in each.slices}
-        return self._order.for_partner(partner, held)
+        return self._order.for_partner(partner, held, ORDER_JITTER if len(self._members.live) > 1 else 0.0)
 
     def free_projections(self, partner: str) -> list[int]:
         """Return the groups of projected matrices that are free, like `free_slices`."""

@@ -12,6 +12,7 @@ shape is treated as a matrix: a vector as one row, and a convolution's kernel as
 from __future__ import annotations
 
 import math
+import random
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise, product
@@ -104,14 +105,20 @@ class SliceOrder:
     slices would never be averaged across the whole swarm.
     """
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, generator: random.Random) -> None:
         self._stalest_first = list(range(count))
         self._exchanges = LRUCache[str, Counter[int]](MAX_PARTNERS)  # how often each partner has had each slice
+        self._random = generator
 
-    def for_partner(self, partner: str, excluded: Collection[int] = ()) -> list[int]:
-        """Return the slices that are not excluded, in order of preference."""
+    def for_partner(self, partner: str, excluded: Collection[int] = (), jitter: float = 0.0) -> list[int]:
+        """Return the slices that are not excluded, in order of preference.
+
+        Each slice moves back by a random number of positions up to `jitter`, but not behind one that the partner has
+        had more often.
+        """
         exchanges = self._exchanges.get(partner, Counter())
-        return sorted((index for index in self._stalest_first if index not in excluded), key=exchanges.__getitem__)
+        free = [index for index in self._stalest_first if index not in excluded]
+        return sorted(free, key=lambda index: (exchanges[index], free.index(index) + self._random.uniform(0.0, jitter)))
 
     def record(self, partner: str, slices: Sequence[int], is_trusted: bool = True) -> None:
         """Record that an exchange has started.

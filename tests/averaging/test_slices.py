@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 from itertools import chain
 
 import pytest
@@ -80,7 +81,7 @@ def test_the_slices_of_a_transformer_have_similar_sizes() -> None:
 
 
 def test_the_least_recently_exchanged_slices_come_first() -> None:
-    order = SliceOrder(5)
+    order = SliceOrder(5, random.Random(0))
     order.record("ann", [3, 0])
     order.record("ben", [1])
     assert order.for_partner("cat", excluded={4}) == [2, 3, 0, 1]
@@ -89,18 +90,18 @@ def test_the_least_recently_exchanged_slices_come_first() -> None:
 @pytest.mark.parametrize("partners", [1, 2, 3, 4, 8])
 @pytest.mark.parametrize("size", [1, 2, 8])
 def test_partners_that_take_turns_each_get_every_slice_in_every_sweep(partners: int, size: int) -> None:
-    order = SliceOrder(MAX_SLICES)
+    order = SliceOrder(MAX_SLICES, random.Random(0))
     for _ in range(3):
         received: dict[str, list[int]] = {str(number): [] for number in range(partners)}
         for partner in MAX_SLICES // size * list(received):
-            slices = order.for_partner(partner)[:size]
+            slices = order.for_partner(partner, jitter=3.0)[:size]
             order.record(partner, slices)
             received[partner] += slices
         assert all(sorted(each) == list(range(MAX_SLICES)) for each in received.values())
 
 
 def test_a_distrusted_partner_gets_other_slices_each_time_but_postpones_none() -> None:
-    order = SliceOrder(4)
+    order = SliceOrder(4, random.Random(0))
     order.record("eve", [0, 1], is_trusted=False)
     assert order.for_partner("eve") == [2, 3, 0, 1]
     assert order.for_partner("ann") == [0, 1, 2, 3]
