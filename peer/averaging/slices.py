@@ -12,7 +12,6 @@ shape is treated as a matrix: a vector as one row, and a convolution's kernel as
 from __future__ import annotations
 
 import math
-import random
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise, product
@@ -21,7 +20,7 @@ from typing import NamedTuple
 from cachetools import LRUCache
 from torch import Tensor
 
-from peer.averaging.partners import MAX_PARTNERS
+from peer.averaging.partners import MAX_PARTNERS, Random
 
 MAX_SLICES = 16
 """Number of slices. A model has fewer slices only if it has fewer pieces."""
@@ -105,7 +104,7 @@ class SliceOrder:
     slices would never be averaged across the whole swarm.
     """
 
-    def __init__(self, count: int, generator: random.Random) -> None:
+    def __init__(self, count: int, generator: Random) -> None:
         self._stalest_first = list(range(count))
         self._exchanges = LRUCache[str, Counter[int]](MAX_PARTNERS)  # how often each partner has had each slice
         self._random = generator
@@ -118,7 +117,7 @@ class SliceOrder:
         """
         exchanges = self._exchanges.get(partner, Counter())
         free = [index for index in self._stalest_first if index not in excluded]
-        return sorted(free, key=lambda index: (exchanges[index], free.index(index) + self._random.uniform(0.0, jitter)))
+        return sorted(free, key=lambda index: (exchanges[index], free.index(index) + jitter * self._random.random()))
 
     def record(self, partner: str, slices: Sequence[int], is_trusted: bool = True) -> None:
         """Record that an exchange has started.
