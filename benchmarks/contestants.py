@@ -29,7 +29,7 @@ from examples import nanogpt
 PORT = 29_500
 
 MAX_FINISH_S = 45.0
-"""Time after which the final averaging is stopped. DiLoCo needs about as long for its last round on the slow network."""
+"""Time after which the final averaging is stopped. On the slow network, DiLoCo needs about as long."""
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ A page marks each of them with a function of this module and the names of its re
     <!-- figure: table(exchange) -->
     <!-- end -->
 
-The text in between is replaced by the function's output and its source.
+The text in between is replaced by the function's output and, except in the main README, its source.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ RACE_METHODS = {
     "hivemind": "hivemind",
     "ddp": "PyTorch DDP",
 }
-RACE_NETWORKS = {"fast": "Fast network", "slow": "Slow network", "faulty": "A slow peer and a crash"}
+RACE_NETWORKS = {"fast": "Fast network", "slow": "Slow network", "faulty": "Slow peer and crash"}
 
 
 class Chart(NamedTuple):
@@ -132,11 +132,11 @@ def _experiments(runs: Sequence[Row]) -> str:
     return markdown(columns, rows)
 
 
-def federated(report: Result, control: Result) -> str:
-    """Return the table of fashion_mnist.py with the rows of `--keep-momentum` before the published ones."""
-    splits = [row["split"] for row in report["rows"]]
-    rows = sorted([*report["rows"], *control["rows"]], key=lambda row: (splits.index(row["split"]), row["epochs"]))
-    return table({**report, "rows": rows})
+def federated(*reports: Result) -> str:
+    """Return the rows of several runs of fashion_mnist.py by split, with the published ones last."""
+    rows = [row for report in reports for row in report["rows"]]
+    splits = [row["split"] for row in rows]
+    return table({**reports[0], "rows": sorted(rows, key=lambda row: (splits.index(row["split"]), row["epochs"]))})
 
 
 def projection(comparison: Result) -> str:
@@ -270,21 +270,6 @@ def nodes(comparison: Result, variants: Result) -> str:
     return markdown(columns, rows)
 
 
-def real_daemons(report: Result) -> str:
-    """Return the thin swarm of home_swarm.py, after the single machine."""
-    alone = [row for row in report["rows"] if row["run"].startswith("alone")]
-    swarm = next(row for row in report["rows"] if row["run"] == "gossip")
-    rows = [row | {"run": f"one machine, for {row['speedup']:.0f} times as long"} for row in alone]
-    rows[0]["run"] = "one machine"
-    rows.append(swarm | {"run": f"**eight peers that exchange the model {swarm['sweeps']:.0f} times**"})
-    columns = {
-        f"real daemons, {swarm['parameters'] / 1000:.0f} thousand parameters": ("run", ""),
-        "validation loss": ("loss", ".3f"),
-        "speed-up": ("speedup", ".1f"),
-    }
-    return markdown(columns, rows)
-
-
 def thin_swarm(report: Result) -> str:
     """Return the thin swarm of home_swarm.py, without the row of another checkout."""
     rows = [row for row in report["rows"] if "baseline" not in row["run"]]
@@ -341,13 +326,12 @@ def attack_costs(report: Result) -> str:
     return markdown(columns, sorted(rows, key=lambda row: changes[row["attack"]]))
 
 
-def hivemind(report: Result) -> str:
-    """Return the best setting of each method on each network of library.py."""
-    target = float(re.findall(r"loss ([\d.]+)", report["title"])[0])
-    best: dict[tuple[str, str], Row] = {}
-    for row in sorted(report["rows"], key=lambda row: (row["loss"] > target, row["seconds"])):
-        best.setdefault((row["network"], row["method"]), row)
-    return table({**report, "rows": [row for row in report["rows"] if row in best.values()]})
+def network_cost(report: Result) -> str:
+    """Return the table of network_cost.py, without the rows of the commit that it is compared with."""
+    hidden = ("version", "relative to the baseline")
+    columns = {name: column for name, column in report["columns"].items() if name not in hidden}
+    rows = [row for row in report["rows"] if row[report["columns"]["version"][0]] == "current"]
+    return table({**report, "columns": columns, "rows": rows})
 
 
 def checkpoints(report: Result) -> str:
@@ -394,14 +378,13 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "race": race,
     "race_chart": race_chart,
     "nodes": nodes,
-    "real_daemons": real_daemons,
     "thin_swarm": thin_swarm,
     "weeks": weeks,
     "codec_yield": codec_yield,
     "codec_cost": codec_cost,
     "attacks": attacks,
     "attack_costs": attack_costs,
-    "hivemind": hivemind,
+    "network_cost": network_cost,
     "checkpoints": checkpoints,
     "membership": membership,
 }
@@ -482,7 +465,7 @@ def generate_page(page: Path, root: Path) -> dict[Path, str]:
             files[picture] = figure.svg
             figure = f"![{figure.description}]({os.path.relpath(picture, page.parent)})"
         sources = "<br>\n".join(source(each, os.path.relpath(path, page.parent)) for path, each in records.items())
-        return paragraphs(block["marker"], figure, sources, "<!-- end -->")
+        return paragraphs(block["marker"], figure, "" if page == root / "README.md" else sources, "<!-- end -->")
 
     files[page] = BLOCK.sub(replace, page.read_text())
     return files

@@ -48,7 +48,8 @@ def test_the_results_state_limitations_instead_of_failed_checks() -> None:
 
 
 def test_a_block_is_replaced_once_its_result_is_recorded(tmp_path: Path) -> None:
-    page = tmp_path / "README.md"
+    page = tmp_path / "benchmarks" / "README.md"
+    page.parent.mkdir()
     page.write_text("Before\n<!-- figure: table(codec) -->\nold\n<!-- end -->\nAfter\n")
     with pytest.raises(FileNotFoundError, match=r"codec\.json"):
         figures.updated_files(tmp_path)
@@ -69,7 +70,7 @@ def test_a_block_is_replaced_once_its_result_is_recorded(tmp_path: Path) -> None
         "| c |  |",
         "- a note",
         "- **Failed check:** too slow",
-        "<sub>[Measured](benchmarks/results/codec.json) with 1.2 by `python x.py`</sub>",
+        "<sub>[Measured](results/codec.json) with 1.2 by `python x.py`</sub>",
         "<!-- end -->",
         "After",
     ]
