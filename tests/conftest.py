@@ -13,6 +13,7 @@ import logging
 import os
 import re
 import signal
+import tempfile
 from collections.abc import Generator, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -22,6 +23,7 @@ import torch
 from hypothesis import settings
 
 from peer.simulation.virtual_runtime import run_virtual
+from peer.system.files import find_memory_folder
 from tests.lm.fake_huggingface_hub import fake_hub as fake_hub
 from tests.lm.local_training import close_local_peers
 from tests.support.process_swarm import Processes, ProcessSwarm
@@ -32,6 +34,7 @@ REPEAT_ALARM_S = 5
 
 torch.set_num_threads(1)
 gc.set_threshold(20_000)  # The default makes the collector scan the objects of torch and transformers too often.
+os.fsync = lambda _: None  # No test cuts the power. Subprocesses still wait for the disk.
 # for subprocesses started by tests
 os.environ["OMP_NUM_THREADS"] = "1"
 if "TWIN_LOG" not in os.environ:  # otherwise they inherit the second device
@@ -46,6 +49,16 @@ for number in (signal.SIGHUP, signal.SIGINT):  # ignored under nohup and in back
 settings.register_profile("quick", deadline=None, max_examples=25)
 settings.register_profile("full", deadline=None, max_examples=100)
 settings.load_profile("quick")
+
+
+@pytest.fixture
+def tmp_path(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
+    """Keep the files of a virtual test in memory, because all of its peers stop while one waits for the disk."""
+    if request.node.get_closest_marker("virtual") and (parent := find_memory_folder()):
+        with tempfile.TemporaryDirectory(prefix="pytest-", dir=parent) as folder:
+            yield Path(folder)
+    else:
+        yield tmp_path
 
 
 @pytest.fixture(autouse=True)

@@ -14,8 +14,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import os
-import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -47,7 +45,7 @@ from peer.simulation.virtual_peers import VirtualPeer, World
 from peer.simulation.virtual_runtime import VirtualProcess, VirtualRunner
 from peer.swarm import Swarm
 from peer.system import runtime
-from peer.system.files import scratch_folder
+from peer.system.files import find_memory_folder, scratch_folder
 from peer.system.home import Home
 
 T = TypeVar("T")
@@ -55,10 +53,8 @@ T = TypeVar("T")
 VALIDATION_TOKENS = 1024
 """Size of the validation set that each peer uses for its own decisions."""
 
-MEMORY_FOLDER = "/dev/shm"
 MAX_BYTES_IN_MEMORY = 2**24
-MIN_FREE_BYTES = 2**32
-"""The homes are in memory if all peers' models together are this small, and if the folder has this much room."""
+"""The homes are in memory if all models together are this small, since all peers stop while one waits for the disk."""
 
 _ORGANIZER = Identity(bytes(32))
 
@@ -85,7 +81,7 @@ class VirtualSwarm:
         self._running: list[asyncio.Future[None]] = []
         self._mixing: list[asyncio.Future[None]] = []
         self._resources = ExitStack()
-        parent = _find_memory_folder(len(world.peers) * world.model_bytes)
+        parent = find_memory_folder() if len(world.peers) * world.model_bytes <= MAX_BYTES_IN_MEMORY else None
         folder = self._resources.enter_context(scratch_folder(parent))
         self._resources.enter_context(_quiet_logging())
         self._runner = self._resources.enter_context(VirtualRunner(world.run.seed))
@@ -377,13 +373,6 @@ class _ValidationLoss:
 
     def __call__(self) -> float:
         return mean_loss(self._model, self._batches, self._device)
-
-
-def _find_memory_folder(models_bytes: int) -> str | None:
-    """Return a folder in memory for the homes of tiny peers, since all of them stop while one waits for the disk."""
-    if models_bytes > MAX_BYTES_IN_MEMORY or "TMPDIR" in os.environ or not os.access(MEMORY_FOLDER, os.W_OK):
-        return None
-    return MEMORY_FOLDER if shutil.disk_usage(MEMORY_FOLDER).free >= MIN_FREE_BYTES else None
 
 
 @contextmanager

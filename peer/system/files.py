@@ -29,6 +29,10 @@ UNSUPPORTED = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)
 MIN_FREE_BYTES = 64 << 10
 """Minimum free disk space, in bytes, that is required to write a log line reliably."""
 
+MEMORY_FOLDER = "/dev/shm"
+MIN_MEMORY_FOLDER_BYTES = 2**32
+"""Free space below which `MEMORY_FOLDER` is not used. Containers have only 64 MB by default."""
+
 POLL_S = 0.05
 
 STALE_MARKER_S = 10.0
@@ -122,6 +126,13 @@ def free_bytes(folder: Path) -> int | None:
     except OSError:
         return None
     return found.f_bavail * found.f_frsize if found.f_blocks else None
+
+
+def find_memory_folder() -> str | None:
+    """Return a folder in memory for small temporary files, or None if there is none or the user has set TMPDIR."""
+    if "TMPDIR" in os.environ or not os.access(MEMORY_FOLDER, os.W_OK):
+        return None
+    return MEMORY_FOLDER if (free_bytes(Path(MEMORY_FOLDER)) or 0) >= MIN_MEMORY_FOLDER_BYTES else None
 
 
 def disk_error(folder: Path) -> str:
