@@ -106,8 +106,8 @@ def test_without_utilization_any_other_process_that_only_computes_counts() -> No
     nvml = FakeNvml(error=pynvml.NVML_ERROR_NOT_SUPPORTED, compute=[Sample(OURS, 0), desktop], graphics=[desktop])
     usage = GpuUsage(nvml, f"GPU-{UUID}")
     assert usage.other_process(NOW_S) is None
-    nvml.compute.append(Sample(GAME, 0))
-    assert usage.other_process(NOW_S) == GAME
+    nvml.graphics.clear()
+    assert usage.other_process(NOW_S) == DESKTOP
 
 
 def test_other_devices_are_not_watched() -> None:
