@@ -61,8 +61,10 @@ test-portable: $(VENV)/installed-dev
 		tests/membership tests/net/test_tls.py tests/net/test_wire.py tests/library/test_swarm.py
 
 # Real daemons keep training while a test waits for them, so they would slow down the tests that only compute.
+# This takes hours, so a part that fails does not keep the others from running.
 test-all: lint
-	@$(MAKE) --no-print-directory -j 1 test-all-realtime test-all-serial test-all-virtual
+	@$(BIN)/python -m tests.support.leftovers \
+		$(MAKE) --no-print-directory -j 1 -k test-all-realtime test-all-serial test-all-virtual
 
 test-all-virtual: $(VENV)/installed-dev
 	$(PYTEST) -n 2 --dist worksteal -m 'not realtime' --hypothesis-profile=full
