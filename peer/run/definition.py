@@ -12,10 +12,11 @@ import hmac
 import json
 import logging
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import KW_ONLY, asdict, dataclass, field, replace
 from functools import cached_property
+from itertools import islice
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
@@ -455,9 +456,11 @@ class Run:
         except ConfigError as error:
             raise ConfigError(f"home '{home.path}' has an incompatible run ({error}); use another home") from error
         if owner.run_id != self.run_id:
+            changes = _describe_changes(*(json.loads(each.unsigned().canonical()) for each in (owner, self)))
             raise ConfigError(
                 f"home '{home.path}' belongs to run {owner.run_id} ({owner.name}), not to run {self.run_id} "
-                f"({self.name}); changing any setting creates a new run, which needs its own home"
+                f"({self.name}): {'; '.join(islice(changes, 3)) or 'the organizer differs'}. Changing any setting "
+                "creates a new run, which needs its own home"
             )
 
     def accept_invitation(self, link: JoinLink | None, home: Home) -> Identity:
@@ -517,6 +520,17 @@ def _missing(values: Mapping[str, Any], table: Mapping[str, Any], prefix: str = 
         if isinstance(table[key], dict):
             found |= _missing(values[key], table[key], f"{prefix}{key}.")
     return found
+
+
+def _describe_changes(old: Mapping[str, Any], new: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+    """Yield a phrase for each setting in which two definitions differ."""
+    for key in sorted(old.keys() | new.keys()):
+        before = old.get(key)
+        after = new.get(key)
+        if isinstance(before, dict) and isinstance(after, dict):
+            yield from _describe_changes(before, after, f"{prefix}{key}.")
+        elif before != after:
+            yield f"{prefix}{key} was {before!r:.40} and is now {after!r:.40}"
 
 
 def _without(values: Mapping[str, Any], implied: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:

@@ -199,6 +199,12 @@ def test_a_parameter_that_is_unfrozen_later_is_reported(tmp_path: Path) -> None:
             train(model.requires_grad_(), opt, range(STEPS))
 
 
+def test_a_refused_home_names_the_setting_that_has_changed(tmp_path: Path) -> None:
+    peer.create_run(replace(RUN, outer=replace(RUN.outer, max_lr_scale=1.5)), tmp_path).store(Home(tmp_path))
+    with pytest.raises(peer.PeerError, match=r"\): outer\.max_lr_scale was 1\.5 [^;]*$"), open_swarm(tmp_path):
+        pass
+
+
 def test_a_home_is_refused_for_another_run_or_model(tmp_path: Path) -> None:
     run = peer.create_run(replace(RUN, task={"betas": (0.9, None), "note": "'''\n"}), tmp_path)
     assert peer.create_run(replace(RUN, task=run.task), tmp_path) == run
