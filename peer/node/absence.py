@@ -15,6 +15,8 @@ from peer.system.units import counted, duration
 WAITED_KEY = "peer.waited_s"
 """Key of `AbsenceMonitor.waited_s` in `State.extra`."""
 
+RESTART_ALONE = "restart with --peers 1 (in Python, pass peers=1 to peer.Swarm)"
+
 logger = logging.getLogger(__name__)
 
 
@@ -86,9 +88,9 @@ class AbsenceMonitor:
             absent = counted(self._expected - 1 - self._members.count, "absent peer")
             return (
                 f"waiting up to {duration(ABSENCE_TIMEOUT_S - self.waited_s)} for {absent}, whose data the model would "
-                "forget; to continue immediately, restart with --peers 1"
+                f"forget; to continue immediately, {RESTART_ALONE}"
             )
-        advice = "restart with --peers 1"
+        advice = RESTART_ALONE
         if self._run.organizer:
             advice = "the organizer can run: peer run amend --finish-in 2"
         return (

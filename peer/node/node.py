@@ -40,6 +40,7 @@ from peer.net.join_link import JoinLink
 from peer.net.link_scope import describe_scope, select_first_node, shareable
 from peer.net.records.liveness import is_fresh
 from peer.net.records.summary import Stage
+from peer.node.absence import RESTART_ALONE
 from peer.node.attendance import Wait
 from peer.node.availability import Availability
 from peer.node.components import Components
@@ -407,7 +408,7 @@ class Node:
             return
         self._enter(Phase.WAITING)
         while missing := self._count_missing_peers():
-            detail = f"waiting for {counted(missing, 'more peer')}; to start immediately, restart with --peers 1"
+            detail = f"waiting for {counted(missing, 'more peer')}; to start immediately, {RESTART_ALONE}"
             self.events.write(Alarm("waiting", True, detail))
             with activity(detail):
                 while self._count_missing_peers() == missing:

@@ -125,5 +125,6 @@ class BatchNormCheck:
             logger.warning(
                 f"the peers have different data (non_iid), so averaged BatchNorm statistics such as '{name}' may fit "
                 "none of them, and the model may be much worse in eval mode. Keep pretrained BatchNorm layers in eval "
-                "mode, give each peer its own statistics with buffers={'*.running_*': 'local'}, or use GroupNorm"
+                "mode, give each peer its own statistics with buffers={'*.running_*': 'local'}, or use GroupNorm. "
+                "The last two need new homes"
             )
