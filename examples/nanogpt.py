@@ -104,11 +104,6 @@ def measure_validation_loss(model: nn.Module) -> float:
 # ---------------------------------------------------------------- one peer
 
 
-def define_run(peers: int, steps: int) -> peer.Run:
-    """Return a run that waits for all peers, and ends when they have taken `steps` steps in total."""
-    return peer.Run("nanogpt", rounds=10_000, round_seconds=5, tokens=steps, unit="steps", peers=peers)
-
-
 def train(swarm: peer.Swarm, model: nn.Module, lr: float) -> bool:
     """Train until the run ends, and return whether `model` is the swarm's final model."""
     opt = peer.Optimizer(swarm, model, create_adamw(model, lr))
@@ -122,25 +117,32 @@ def train(swarm: peer.Swarm, model: nn.Module, lr: float) -> bool:
 def main() -> None:
     """Run one peer. The first peer also starts the others, and passes them its join link."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--peers", type=int, default=1, help="number of peers to start on this machine (default: 1)")
+    parser.add_argument("--peers", type=int, default=1, help="number of peers to start and to wait for (default: 1)")
     parser.add_argument("--steps", type=int, default=2000, help="steps of all peers together (default: 2000)")
     parser.add_argument("--lr", type=float, default=LR, help=f"peak learning rate of one machine (default: {LR})")
     parser.add_argument("--home", type=Path, help="folder for checkpoints (default: runs/nanogpt-PEERS)")
-    parser.add_argument("--link", help="join link of a run that has been started elsewhere")
+    parser.add_argument("--link", help="join link of a run; only one peer is then started")
     args = parser.parse_args()
     home = args.home or Path(f"runs/nanogpt-{args.peers}")
     torch.set_num_threads(1)  # The peers share this machine.
+    torch.manual_seed(0)  # With equal initial weights, no peer has to download them.
 
     model = GPT()
-    with peer.Swarm(args.link or define_run(args.peers, args.steps), home=home) as swarm:
-        command = [sys.executable, __file__, "--lr", str(args.lr), "--link", swarm.link, "--home"]
-        others = [subprocess.Popen([*command, home / f"peer-{number}"]) for number in range(1, args.peers)]
+    run = peer.Run("nanogpt", rounds=10_000, round_seconds=5, tokens=args.steps, unit="steps")
+    with peer.Swarm(args.link or run, home=home, peers=args.peers) as swarm:
+        command = [sys.executable, __file__, "--peers", str(args.peers), "--lr", str(args.lr), "--link", swarm.link]
+        homes = [] if args.link else [home / f"peer-{number}" for number in range(1, args.peers)]
+        others = [subprocess.Popen([*command, "--home", each]) for each in homes]
         is_final = train(swarm, model, args.lr)
-    statuses = [each.wait() for each in others]
-    if any(statuses) or not is_final:
-        sys.exit("this model is not known to be the swarm's final model; run the command again")
+    if failed := sum(each.wait() != 0 for each in others):  # A swarm can finish without them.
+        print(f"{failed} of the other peers did not finish", file=sys.stderr)
+    if not is_final:
+        sys.exit(f"the model in '{home}' is not known to be the swarm's final model; see the reason above")
     print(f"validation loss: {measure_validation_loss(model):.3f}")
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except KeyboardInterrupt:
+        sys.exit("interrupted; run the command again to resume")

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 from safetensors.torch import load_file
 
@@ -40,7 +42,7 @@ def begin(processes: Processes, name: str, home: str, *arguments: str | Path) ->
 
 
 def read_link(processes: Processes) -> str:
-    processes.until(lambda: processes.events("ann", "start"))
+    processes.until(lambda: "peerloom:" in processes.log("ann") and processes.events("ann", "start"))
     return str(re.findall(r"peerloom:\w+", processes.log("ann"))[0])
 
 
@@ -88,6 +90,17 @@ def test_one_command_trains_nanogpt_with_two_peers(tmp_path: Path) -> None:
     first, second = map(float, re.findall(r"validation loss: ([\d.]+)", ended.stdout))
     assert first == pytest.approx(second, abs=0.01)
     assert first < 3.3  # the entropy of single characters
+
+
+@pytest.mark.realtime
+def test_nanogpt_finishes_if_a_peer_dies(processes: Processes, tmp_path: Path) -> None:
+    processes.command = [sys.executable, EXAMPLES / "nanogpt.py"]
+    first = processes.start("ann", "--peers", "2", "--steps", "100", "--home", tmp_path / "ann")
+    processes.until(lambda: processes.events("ann/peer-1", "round"))
+    (second,) = (each for each in psutil.Process(first.pid).children() if "--link" in each.cmdline())
+    second.kill()
+    assert final_figures(processes, r"validation loss: ([\d.]+)", "ann")[0] < math.log(65)  # the loss of guessing
+    assert "1 of the other peers" in processes.log("ann")
 
 
 @pytest.mark.realtime
