@@ -94,6 +94,11 @@ class JoinLink:
             raise ConfigError(
                 "the join link is damaged: a character is missing or mistyped; copy the entire link again"
             ) from None
+        if data and 0 < data[0] < _VERSION:
+            raise ConfigError(
+                "the join link comes from an older version of peerloom; ask the organizer to upgrade and to share a "
+                "new link, or install the organizer's version"
+            )
         if data[:1] != bytes([_VERSION]):
             raise ConfigError(describe_unknown_format("the join link"))
         if not (match := _CONTENT.fullmatch(data)):
