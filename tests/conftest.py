@@ -105,7 +105,6 @@ LONGEST = (
     "test_peer_swarm",
     "test_tutorial",
     "test_examples",
-    "test_storm",
 )
 
 

@@ -27,7 +27,7 @@ def test_fault_schedule_is_uniform_over_kinds_and_determined_by_its_seed(seed: i
     assert 60 < len(faults) < 180  # 120 are expected, with a standard deviation of 11
 
 
-@pytest.mark.realtime
+@pytest.mark.serial  # Beside the containers, a daemon starts so slowly that it would count as hung.
 def test_with_faults_no_exchange_is_half_applied_and_no_daemon_hangs_or_exits(emulation: None) -> None:
     command = [sys.executable, str(STORM), "--peers", "4", "--minutes", "1.5", "--every", "6", "--no-calm", "--json"]
     ended = subprocess.run(command, capture_output=True, text=True, check=False)
