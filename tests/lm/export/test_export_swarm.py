@@ -134,7 +134,7 @@ def test_export_interrupted_during_discovery_leaves_nothing_behind(
     swarm.manifest.store(home)
     where = ("--home", home.path, "--bootstrap", swarm.bootstrap)
     swarm.start("export", "export", swarm.folder / "out", "--swarm", "2", *where)
-    swarm.until(lambda: any(temporary.glob("peer*/identity.key")))
+    swarm.until(lambda: any(temporary.glob("peer*/port")))
     swarm.stop("export", signal.SIGTERM, status=130)
     assert not list(temporary.glob("peer*"))
     assert not (swarm.folder / "out").exists()
