@@ -45,7 +45,7 @@ PLAIN_SEEDS = [794, 850, 997, 1395, 1434, 1438, 1666, 1755, 2407, 3069, 3168, 35
 """Seeds of `generate_plain` that have found bugs that no earlier seed finds."""
 
 KNOWN_FAILURES = {
-    77: "a joiner takes blocks from two donors whose different initial weights have not been averaged yet",
+    77: "a joiner takes some blocks from a donor that is 80 times slower than the other, and still trails it",
     116: "a slow peer holds traces of deltas that were clipped too much to count",
     188: "a joiner's evaluation outlasts the rest of the run, so it ends unconfirmed",
     197: "a peer makes its weights final while a paused one is away, and ends unconfirmed",
