@@ -166,7 +166,10 @@ def projection(comparison: Result) -> str:
 
 
 def speedups(*comparisons: Result) -> str:
-    """Return one row for each swarm of speedup.toml, whose runs may have been recorded in several parts."""
+    """Return one row for each swarm of speedup.toml, whose runs may have been recorded in several parts.
+
+    A run in a later part replaces one with the same label in an earlier part.
+    """
     columns = {
         "swarm": ("swarm", ""),
         "sweeps": ("sweeps", ",.0f"),
@@ -174,7 +177,7 @@ def speedups(*comparisons: Result) -> str:
         "**peerloom**": ("peerloom", ".1f"),
         "forecast": ("forecast", ".1f"),
         "its error": ("error", "+.0%"),
-        **{name: (name, ".1f") for name in ("DiLoCo", "DiLoCo without waiting")},
+        **{name: (name, ".1f") for name in ("DiLoCo", "DiLoCo without waiting", "data-parallel")},
         "limit": ("max_speedup", ".1f"),
     }
     rows = _swarm_rows(comparisons)
@@ -205,16 +208,32 @@ def speedup_chart(*comparisons: Result) -> Chart:
 
 def _swarm_rows(comparisons: Sequence[Result]) -> list[dict[str, Any]]:
     """Return peerloom's runs, with each method's speed-up under its name. Runs are labeled "SWARM, METHOD"."""
-    runs = [row for each in comparisons for row in each["runs"]]
-    ends = {row["label"]: (row["seconds_simulated"], row["heldout_average"]) for row in runs}
-    baselines = [end for label, end in ends.items() if label.startswith("alone")]
     swarms: dict[str, dict[str, Any]] = defaultdict(dict)
-    for row in sorted(runs, key=lambda row: (row["peers"], row["label"].partition(", ")[0])):
+    for row in _runs_with_speedups(comparisons):
         swarm, _, method = row["label"].partition(", ")
-        swarms[swarm][method] = interpolate_speedup(*ends[row["label"]], baselines)
+        swarms[swarm][method] = row["speedup"]
         if method == "peerloom":
             swarms[swarm] |= row | {"swarm": swarm}
-    return [each for each in swarms.values() if "swarm" in each]
+    return sorted((each for each in swarms.values() if "swarm" in each), key=lambda row: (row["peers"], row["swarm"]))
+
+
+def _runs_with_speedups(comparisons: Sequence[Result]) -> list[dict[str, Any]]:
+    """Return the runs with their speed-ups over those labeled "alone", which are left out."""
+    runs = {row["label"]: row for each in comparisons for row in each["runs"]}
+    ends = {label: (row["seconds_simulated"], row["heldout_average"]) for label, row in runs.items()}
+    baselines = [ends.pop(label) for label in runs if label.startswith("alone")]
+    return [runs[label] | {"speedup": interpolate_speedup(*end, baselines)} for label, end in ends.items()]
+
+
+def shifts(*comparisons: Result) -> str:
+    """Return the runs of shifts.toml, relative to the single machine of speedup.toml."""
+    columns = {
+        "run": ("label", ""),
+        "tokens": ("tokens", ",.0f"),
+        "validation loss": ("heldout_average", ".3f"),
+        "speed-up": ("speedup", ".2f"),
+    }
+    return markdown(columns, _runs_with_speedups(comparisons))
 
 
 def race(report: Result) -> str:
@@ -374,6 +393,7 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "federated": federated,
     "projection": projection,
     "speedups": speedups,
+    "shifts": shifts,
     "speedup_chart": speedup_chart,
     "race": race,
     "race_chart": race_chart,

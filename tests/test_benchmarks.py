@@ -68,7 +68,9 @@ def test_peers_with_the_same_label_have_equal_parts_of_it() -> None:
     assert torch.equal(counts, (counts > 0) * 600 // (counts > 0).sum(0))
 
 
-@pytest.mark.parametrize("name", ["speedup", "grids/home_swarm", "grids/nodes", "grids/projection", "grids/published"])
+@pytest.mark.parametrize(
+    "name", ["speedup", "grids/home_swarm", "grids/nodes", "grids/projection", "grids/published", "grids/shifts"]
+)
 def test_the_simulator_accepts_the_experiments(name: str) -> None:
     grid = Grid.load(ROOT / "benchmarks" / f"{name}.toml")
     for experiment in grid.experiments:
