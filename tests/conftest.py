@@ -34,7 +34,7 @@ REPEAT_ALARM_S = 5
 
 torch.set_num_threads(1)
 gc.set_threshold(20_000)  # The default makes the collector scan the objects of torch and transformers too often.
-os.fsync = lambda _: None  # No test cuts the power. Subprocesses still wait for the disk.
+os.fsync = lambda fd: None  # No test cuts the power. Subprocesses still wait for the disk.
 # for subprocesses started by tests
 os.environ["OMP_NUM_THREADS"] = "1"
 if "TWIN_LOG" not in os.environ:  # otherwise they inherit the second device
