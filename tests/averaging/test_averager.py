@@ -131,6 +131,7 @@ async def test_exchanges_are_spread_over_the_round(tmp_path: Path) -> None:
             assert 0.4 < ann.averager.counts.exchanges / (quarter / 4 * RUN.exchange.per_round) < 1.2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delays_s", [(0.0, 0.0), (0.3, 0.3), (0.05, 1.0, 0.3)], ids=str)
 async def test_concurrent_exchanges_never_share_a_slice(tmp_path: Path, delays_s: tuple[float, ...]) -> None:
     """All peers start at the same time, so their offers cross."""

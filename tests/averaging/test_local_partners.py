@@ -46,6 +46,7 @@ def bits_per_s(peer: ExchangePeer, partner: str) -> float:
     return 8 * sum(int(each["bytes_sent"]) for each in peer.events("exchange") if each["partner"] == partner) / SECONDS
 
 
+@pytest.mark.slow
 async def test_a_remote_partner_gets_the_whole_limit_and_a_local_one_gets_more(tmp_path: Path) -> None:
     ann = await run_ann(tmp_path, "ben", "cat")
     assert bits_per_s(ann, "cat") == pytest.approx(LIMIT_BITS_PER_S, rel=0.2)

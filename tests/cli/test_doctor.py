@@ -118,6 +118,7 @@ def test_home_check_requires_disk_space_and_creates_nothing(
     assert not home.path.parent.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "level"), [("gpt-125m", "ok"), ("gpt-720m", "warning")])
 def test_the_disk_is_checked_for_the_requested_model(
     model: str, level: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

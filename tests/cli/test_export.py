@@ -79,6 +79,7 @@ def test_the_printed_code_loads_the_newest_weights_while_a_daemon_runs(home: Hom
     assert tokenizer("ab").input_ids == [97, 98]
 
 
+@pytest.mark.slow
 def test_best_checkpoint_is_suggested_and_exported(
     home: Home, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -98,6 +99,7 @@ def test_best_checkpoint_is_suggested_and_exported(
     assert all(torch.equal(weights[name], weight) for name, weight in best.weights.items())
 
 
+@pytest.mark.slow
 def test_corrupted_checkpoint_is_skipped_with_a_warning(home: Home, tmp_path: Path) -> None:
     save(home, round=1)
     save(home, round=2)
@@ -117,6 +119,7 @@ def test_missing_peer_or_checkpoint_is_an_actionable_error(home: Home, tmp_path:
     assert list(tmp_path.iterdir()) == [home.path]
 
 
+@pytest.mark.slow
 def test_the_model_card_describes_the_run(home: Home, tmp_path: Path) -> None:
     save(home, round=3)
     export(tmp_path / "out", "--home", home.path)
@@ -125,7 +128,8 @@ def test_the_model_card_describes_the_run(home: Home, tmp_path: Path) -> None:
     assert all(fact in card.text for fact in (MANIFEST.run_id, "round 3", "moby-dick"))
 
 
-@pytest.mark.parametrize("own_text", [pytest.param(False, marks=pytest.mark.slow), True])
+@pytest.mark.slow
+@pytest.mark.parametrize("own_text", [False, True])
 def test_the_card_has_the_measured_loss_and_warns_of_an_untrained_model(
     home: Home, tmp_path: Path, own_text: bool
 ) -> None:

@@ -55,6 +55,7 @@ def test_latest_checkpoint_completes_the_prompt_while_a_daemon_is_running(home: 
     assert text == f"{RUN.load_tokenizer().decode(expected)}\n"
 
 
+@pytest.mark.slow
 def test_sampling_is_random_by_default_and_reproducible_with_a_seed(home: Home) -> None:
     save(home)
     texts = [generate("Once", "--home", home.path, *seed) for seed in ([], [], ["--seed=1"], ["--seed=1"])]

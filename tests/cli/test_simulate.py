@@ -57,6 +57,7 @@ def test_json_output_is_the_outcome_of_the_simulation(base: Path, first: Result)
     assert result.outcome.bytes_per_round == last.bytes / 3
 
 
+@pytest.mark.slow
 def test_the_results_file_has_the_documented_keys_and_units(base: Path, first: Result) -> None:
     written = json.loads((base / "first" / FILE).read_text())
     outcome = written["outcome"]
@@ -77,6 +78,7 @@ def test_the_results_have_the_settings_and_every_measurement(base: Path, first: 
         assert (base / "first" / chart.file).read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.slow
 def test_same_seed_gives_the_same_results(base: Path, again: Result) -> None:
     assert results.read(base / "again" / FILE).points == results.read(base / "first" / FILE).points
 

@@ -134,6 +134,7 @@ def test_a_lasting_silence_has_an_alarm_and_the_lack_of_one_is_noticed() -> None
         assert {each.invariant for each in check(run_history(plan))} == {"silence_raises_an_alarm"}
 
 
+@pytest.mark.slow
 def test_peers_that_stay_but_do_not_agree_are_noticed() -> None:
     with no_final_averaging():
         assert "remaining_peers_agree" in {each.invariant for each in check(run_history(generate_plain(37)))}

@@ -76,6 +76,7 @@ async def test_a_script_that_stalls_ends_on_the_model_of_the_swarm(
     await assert_one_model(Script(swarm, "ann"), ben)  # after a restart
 
 
+@pytest.mark.slow
 async def test_a_script_that_stalls_until_the_others_are_gone_has_downloaded_their_model(tmp_path: Path) -> None:
     _, (ann, ben) = start(tmp_path, "ann ben")
     ben.may_step = ann.result.done
@@ -83,6 +84,7 @@ async def test_a_script_that_stalls_until_the_others_are_gone_has_downloaded_the
     assert_close(ben.weights, ann.weights)
 
 
+@pytest.mark.slow
 async def test_peers_that_miss_each_other_and_the_public_node_say_so_until_they_meet_again(tmp_path: Path) -> None:
     run = replace(RUN, rounds=5)  # Ben is never far enough behind to download a model.
     swarm, (ann, ben) = start(tmp_path, "ann ben", run)
@@ -96,6 +98,7 @@ async def test_peers_that_miss_each_other_and_the_public_node_say_so_until_they_
     await assert_one_model(Script(swarm, "ann"), Script(swarm, "ben"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stopped_round", [2, 5])
 async def test_a_peer_that_has_missed_the_end_gets_the_model_once_it_is_served(
     tmp_path: Path, stopped_round: int
@@ -112,8 +115,9 @@ async def test_a_peer_that_has_missed_the_end_gets_the_model_once_it_is_served(
     await assert_one_model(ann, ben)
 
 
-@pytest.mark.parametrize("run", [RUN, pytest.param(NON_IID, marks=pytest.mark.slow)], ids=["iid", "non-iid"])
-@pytest.mark.parametrize("paused_round", [3, pytest.param(14, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("run", [RUN, NON_IID], ids=["iid", "non-iid"])
+@pytest.mark.parametrize("paused_round", [3, 14])
 async def test_a_peer_that_is_paused_over_the_end_takes_the_served_model(
     tmp_path: Path, run: peer.Run, paused_round: int
 ) -> None:
@@ -207,9 +211,10 @@ async def test_those_who_stay_succeed_if_most_peers_vanish(tmp_path: Path, round
     assert sum("absent: 3 peers (cat, dan, eve)" in each for each in messages) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "cut_off",
-    ["dan", pytest.param("cat dan", marks=pytest.mark.slow), pytest.param("ben cat dan", marks=pytest.mark.slow)],
+    ["dan", "cat dan", "ben cat dan"],
 )
 async def test_only_the_side_of_the_public_node_succeeds_in_a_partition(tmp_path: Path, cut_off: str) -> None:
     swarm, scripts = start(tmp_path, "ann ben cat dan", replace(RUN, rounds=6))
@@ -273,6 +278,7 @@ async def test_models_that_start_from_zero_exchange_before_their_first_step(tmp_
     assert not [each for script in (ann, ben) for each in script.events("skip") if each["outcome"] == "failed"]
 
 
+@pytest.mark.slow
 async def test_a_peer_keeps_its_weights_if_a_partner_turns_hostile_in_the_final_averaging(tmp_path: Path) -> None:
     messages = collect_messages()
     # Eve's pause would otherwise make her so light that clipping alone stops her.

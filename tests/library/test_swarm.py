@@ -65,6 +65,7 @@ async def test_joiner_gets_the_full_model_from_an_idle_peer(tmp_path: Path) -> N
         await ben.train(1)
 
 
+@pytest.mark.slow
 async def test_status_follows_a_training_loop_that_hangs_and_recovers(tmp_path: Path) -> None:
 
     async def train_until(state: str, *users: User) -> None:
@@ -81,6 +82,7 @@ async def test_status_follows_a_training_loop_that_hangs_and_recovers(tmp_path: 
         await train_until("stalled", ben)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("lead", "measures"), [(0, False), (100, False), (0, True)])
 async def test_peers_with_different_initial_weights_converge(tmp_path: Path, lead: int, measures: bool) -> None:
     (hub := MemoryHub()).partition(["ann"])

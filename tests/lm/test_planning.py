@@ -91,6 +91,7 @@ def test_an_invalid_description_says_what_to_write(group: str, advice: str) -> N
         plan_run(RUN, [group])
 
 
+@pytest.mark.slow
 def test_the_command_forecasts_twenty_mixed_gpus_by_default() -> None:
     output = CliRunner().invoke(command, ["forecast", "--duration", "2d"], catch_exceptions=False).output
     assert "20 peers" in output and "an estimate from small models" in output

@@ -95,6 +95,7 @@ async def test_a_reachable_peer_stores_records_unless_it_is_paused_or_only_a_cli
     await wait_until(lambda: neighbors(public) == {key(ann)})
 
 
+@pytest.mark.slow
 async def test_a_peer_that_has_dropped_the_only_server_reconnects(start: StartNetwork) -> None:
     public, ann = await start(), await start(announce=CLOSED)
     node = ann._dht._node
@@ -106,6 +107,7 @@ async def test_a_peer_that_has_dropped_the_only_server_reconnects(start: StartNe
     assert await ann.publish(record_of(ann)) and not neighbors(public)
 
 
+@pytest.mark.slow
 async def test_relayed_and_dht_traffic_count_toward_the_quota(
     start: StartNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:

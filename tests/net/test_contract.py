@@ -138,6 +138,7 @@ async def test_a_withdrawn_record_is_gone_and_a_later_one_is_found(pair: Pair, r
     await wait_for_records([b], later, run_id=run_id)
 
 
+@pytest.mark.slow
 async def test_a_record_expires(pair: Pair, run_id: str) -> None:
     a, b = pair
     brief, lasting = record_of(a, run_id, 2.0), record_of(b, run_id)

@@ -293,6 +293,7 @@ async def test_idle_connections_do_not_exhaust_file_descriptors(monkeypatch: pyt
         await stream.close()
 
 
+@pytest.mark.slow
 async def test_connections_without_a_handshake_or_a_stream_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     soon = {"grpc.server_handshake_timeout_ms": 1000, "grpc.max_connection_idle_ms": 1000}
     options = {**dict(grpc_transport._SERVER_OPTIONS), **soon}

@@ -201,6 +201,7 @@ async def send_all(stream: Stream) -> None:
         await stream.send(SMALL, S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["max_upload", "max_download"])
 async def test_outbound_and_incoming_streams_share_a_limit(limit: str) -> None:
     receiver, total_bytes = Receiver(), 2 * MESSAGES * SMALL.ByteSize()
@@ -241,6 +242,7 @@ async def test_upload_limit_does_not_affect_downloads() -> None:
     assert limits.received_bytes == 10**9
 
 
+@pytest.mark.slow
 async def test_rate_limiting_does_not_trigger_the_idle_timeout() -> None:
     """The rate limit delays the second message by 3 s, longer than the partner's timeout."""
 

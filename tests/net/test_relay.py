@@ -154,6 +154,7 @@ async def test_a_pause_ends_the_connections_that_are_being_relayed() -> None:
         await stream.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["punched", "reversed", "relayed"])
 async def test_a_connection_is_reused(monkeypatch: pytest.MonkeyPatch, route: str) -> None:
     monkeypatch.setattr(nat_traversal, "PUNCH_TIMEOUT_S", S if route == "punched" else 0.0)

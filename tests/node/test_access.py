@@ -125,6 +125,7 @@ def test_a_forged_secret_does_not_outlast_the_genuine_link(tmp_path: Path) -> No
         replace(run, secret="00" * 16).with_secret_of(run.link())
 
 
+@pytest.mark.slow
 async def test_the_shared_link_is_void_once_the_organizer_restarts_with_invitations(tmp_path: Path) -> None:
     swarm = OrganizedSwarm(tmp_path)
     swarm.join(swarm.organizer, home=swarm.home)
@@ -312,6 +313,7 @@ async def test_a_home_that_gets_a_second_invitation_is_credited_once(tmp_path: P
     assert all(done[name] / 2 <= credited[name] <= done[name] * 7 / 6 for name in links)
 
 
+@pytest.mark.slow
 async def test_an_organizer_resumes_its_run_from_the_swarm_with_only_its_keys(tmp_path: Path) -> None:
     run = peer.Run("mine", rounds=1000, inner_steps=3)
     swarm = MemorySwarm(tmp_path, run)

@@ -79,6 +79,7 @@ async def test_an_organizer_whose_clock_was_ahead_corrects_the_start(tmp_path: P
 # ---------------------------------------------------------------- no second history
 
 
+@pytest.mark.slow
 async def test_newcomers_wait_while_the_only_trained_peer_is_offline(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, peer.create_run(RUN, tmp_path / "ann"))
     ann = Script(swarm, "ann")

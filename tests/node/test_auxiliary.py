@@ -192,6 +192,7 @@ def test_members_stop_following_one_that_sends_harmful_weights(tmp_path: Path) -
     play(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_it_goes_on_serving_the_members_that_stay(tmp_path: Path) -> None:
     async def scenario(swarm: AuxiliarySwarm) -> None:
         members = swarm.start_members(5)
@@ -254,6 +255,7 @@ def test_it_takes_on_no_more_than_its_cpu_allows(tmp_path: Path) -> None:
     assert 2 < limited < 0.6 * unlimited  # An open exchange may also be waiting for the network.
 
 
+@pytest.mark.slow
 def test_it_pauses_at_its_quota(tmp_path: Path) -> None:
     async def scenario(swarm: AuxiliarySwarm) -> None:
         swarm.start_members(2)

@@ -75,6 +75,7 @@ def alarms_of(swarm: MemorySwarm) -> set[str]:
     return {each["what"] for name in swarm.peers for each in swarm.events(name, "alarm")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", [1000, pytest.param(10, marks=slow)])
 async def test_two_gpus_take_turns_beside_a_weak_machine_that_stays_on(tmp_path: Path, batch: int) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
@@ -90,6 +91,7 @@ async def test_two_gpus_take_turns_beside_a_weak_machine_that_stays_on(tmp_path:
     assert not box.adoptions and not alarms_of(swarm)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", [50, pytest.param(1000, marks=slow)])
 async def test_a_server_and_three_pcs_spend_one_budget(tmp_path: Path, batch: int) -> None:
     budget = 80 * batch
@@ -102,6 +104,7 @@ async def test_a_server_and_three_pcs_spend_one_budget(tmp_path: Path, batch: in
     assert not alarms_of(swarm)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "step_s"),
     [
@@ -168,6 +171,7 @@ async def test_one_member_cannot_rewind_peers_that_train_together(
     assert all(not each.adoptions and each.trained > trained for each in honest)
 
 
+@pytest.mark.slow
 async def test_a_stale_loss_does_not_separate_partners(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
     ann, ben = Worker(swarm, "ann"), Worker(swarm, "ben")

@@ -55,6 +55,7 @@ async def test_silence_counts_only_while_this_peer_is_awake_and_reaches_the_publ
     assert not await is_remembered_after(ABSENCE_S / 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("round", "is_one_model"), [(6, True), (7, False), (12, False)])
 async def test_a_final_model_votes_unless_this_peer_has_trained_far_past_it(
     tmp_path: Path, round: int, is_one_model: bool
@@ -89,6 +90,7 @@ async def test_a_rollback_voids_the_final_models_before_it_and_withholds_the_ver
     assert not members.quorum.known and ann.verdict == "unconfirmed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("round_s", [20, 10_000])
 async def test_a_peer_waits_for_a_partner_only_while_that_partner_completes_rounds(
     tmp_path: Path, round_s: int

@@ -34,6 +34,7 @@ def reported(swarm: MemorySwarm, name: str) -> str:
     return " ".join(each["detail"] for each in swarm.events(name, "alarm") if "far faster" in each["detail"])
 
 
+@pytest.mark.slow
 async def test_a_claimed_speed_is_not_counted_as_work(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
     swarm.join("eve", network=LyingNetwork(swarm.hub, "eve", CONNECTION))

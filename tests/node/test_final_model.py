@@ -47,10 +47,8 @@ async def finish(scripts: list[Script]) -> list[bool]:
         return [await each.result for each in scripts]
 
 
-@pytest.mark.parametrize(
-    ("staying", "return_together"),
-    [(3, True), *(pytest.param(1, each, marks=pytest.mark.slow) for each in (True, False))],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("staying", "return_together"), [(3, True), (1, True), (1, False)])
 async def test_peers_that_were_cut_off_succeed_only_once_they_have_the_first_model(
     tmp_path: Path, staying: int, return_together: bool
 ) -> None:
@@ -76,6 +74,7 @@ async def test_peers_that_were_cut_off_succeed_only_once_they_have_the_first_mod
     assert all(have_same_model(scripts[0], each) for each in swarm.peers.values() if isinstance(each, Script))
 
 
+@pytest.mark.slow
 async def test_a_peer_that_was_absent_does_not_finish_again_even_if_the_public_node_then_fails(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
     ann = Script(swarm, "ann")
@@ -101,6 +100,7 @@ async def test_a_success_is_not_taken_back(tmp_path: Path, serve: bool) -> None:
     assert swarm.hub.records[RUN.run_id, "ann"].summary.has_succeeded
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("names", "is_visible", "succeeds"), [(["eve"], True, True), (["eve"], False, True), (["dan", "eve"], False, False)]
 )

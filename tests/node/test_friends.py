@@ -51,6 +51,7 @@ class Friend(Script):
         return opt.finish()
 
 
+@pytest.mark.slow
 async def test_idling_does_not_slow_the_exchanges_that_it_waits_for(tmp_path: Path) -> None:
     exchange = ExchangeConfig(non_iid=True, max_steps_per_sweep=2)
     swarm = MemorySwarm(tmp_path, peer.Run("throttled", rounds=50, inner_steps=500, exchange=exchange))
@@ -93,7 +94,8 @@ async def test_a_friend_who_is_left_alone_leaves_the_others_their_share(tmp_path
     assert min(ann.learned) > 0.8 * min(reference.learned)
 
 
-@pytest.mark.parametrize("stays", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("stays", [False, True])
 async def test_friends_who_are_never_all_online_learn_everybodys_data(tmp_path: Path, stays: bool) -> None:
     """Each friend leaves once the next one trains, or stays for the whole of the next shift."""
     swarm = make_swarm(tmp_path)

@@ -355,6 +355,7 @@ async def test_a_healthy_swarm_raises_no_alarm(tmp_path: Path) -> None:
 # ---------------------------------------------------------------- status
 
 
+@pytest.mark.slow
 async def test_status_shows_a_hang_while_starting_and_while_finishing(tmp_path: Path) -> None:
     script = LoneScript(tmp_path)
     is_released = False

@@ -36,6 +36,7 @@ def swarm(tmp_path: Path) -> MemorySwarm:
 # ---------------------------------------------------------------- training and exchanging
 
 
+@pytest.mark.slow
 async def test_four_peers_train_and_exchange_until_the_run_is_over(tmp_path: Path) -> None:
     names = ["ann", "ben", "cat", "dan"]
     swarm = MemorySwarm(tmp_path, tiny_run(rounds=10))
@@ -65,6 +66,7 @@ async def test_a_daemon_measures_the_benefit_of_its_partner(swarm: MemorySwarm) 
     await swarm.stop()
 
 
+@pytest.mark.slow
 async def test_the_first_peer_to_finish_waits_for_the_others(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, tiny_run(rounds=7, peers=2, inner_steps=None, round_seconds=10.0))
     await swarm.join_and_exchange("ann", "ben")
@@ -74,6 +76,7 @@ async def test_the_first_peer_to_finish_waits_for_the_others(tmp_path: Path) -> 
     assert swarm.events("ann", "exchange")[-1]["partner_round"] == 7
 
 
+@pytest.mark.slow
 async def test_lone_peer_logs_once_and_keeps_training(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, tiny_run(rounds=10))
     assert (await swarm.join("ann")).reason == "finished"
@@ -179,6 +182,7 @@ async def test_leaving_donor_aborts_a_download(swarm: MemorySwarm) -> None:
 # ---------------------------------------------------------------- pausing
 
 
+@pytest.mark.slow
 async def test_paused_peer_saves_leaves_and_catches_up_on_resume(tmp_path: Path) -> None:
     run = tiny_run(rounds=100_000, inner_steps=None, round_seconds=8.0)
     swarm, home = MemorySwarm(tmp_path, run), Home(tmp_path / "ann")

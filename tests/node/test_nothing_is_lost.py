@@ -54,9 +54,8 @@ async def start_donor(swarm: MemorySwarm, state: State) -> FakeDonor:
     return donor
 
 
-@pytest.mark.parametrize(
-    "round", [40, pytest.param(26, marks=pytest.mark.slow)], ids=["far ahead", "at the same round"]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("round", [40, 26], ids=["far ahead", "at the same round"])
 async def test_joiner_that_trained_alone_adopts_the_model_of_returning_peers(swarm: MemorySwarm, round: int) -> None:
     await swarm.join("ann", rounds=25)
     await swarm.join("new", rounds=1)
@@ -100,6 +99,7 @@ async def test_a_sole_partner_that_has_memorized_the_validation_set_is_rejected(
     assert {each["reason"] for each in swarm.events("ann", "state-decision")} == {"worse"}
 
 
+@pytest.mark.slow
 async def test_harmful_momentum_is_not_adopted_with_good_weights(swarm: MemorySwarm) -> None:
     await swarm.join("ann", rounds=20)
     await swarm.join("ben", rounds=2)

@@ -116,6 +116,7 @@ async def test_the_swarm_returns_to_the_model_from_before_a_visitor(tmp_path: Pa
         assert swarm.weights("ann").mean() > evening and swarm.weights(SERVER).mean() > evening
 
 
+@pytest.mark.slow
 async def test_the_round_of_an_auxiliary_peer_that_cannot_exchange_advances_only_by_downloads(tmp_path: Path) -> None:
     async with volunteers(tmp_path) as swarm:
         swarm.start_server(max_jobs=0)
@@ -124,6 +125,7 @@ async def test_the_round_of_an_auxiliary_peer_that_cannot_exchange_advances_only
         assert swarm.round(SERVER) == swarm.events(SERVER, "state-decision")[-1]["round"] >= 10 - LAG - 2
 
 
+@pytest.mark.slow
 async def test_a_member_cannot_claim_the_end_of_a_run_that_was_signed_long_ago(tmp_path: Path) -> None:
     async with volunteers(tmp_path) as swarm:
         swarm.arrive("ann", "ben", "eve")
@@ -134,6 +136,7 @@ async def test_a_member_cannot_claim_the_end_of_a_run_that_was_signed_long_ago(t
         assert max(swarm.round("ann"), swarm.round("ben")) < 8
 
 
+@pytest.mark.slow
 async def test_a_peer_is_told_of_a_further_model_that_is_offline_and_stops_for_it(tmp_path: Path) -> None:
     async with volunteers(tmp_path) as swarm:
         swarm.arrive("ann", "ben")
@@ -154,6 +157,7 @@ async def test_a_peer_is_told_of_a_further_model_that_is_offline_and_stops_for_i
         assert not ben.alarms("further-model-offline")[-1]["on"] and not swarm.events("ann", "alarm")
 
 
+@pytest.mark.slow
 async def test_a_joiner_and_a_peer_that_was_away_briefly_end_with_the_others(tmp_path: Path) -> None:
     round_s = 120.0
     async with volunteers(tmp_path, replace(RUN, rounds=5, round_seconds=round_s)) as swarm:

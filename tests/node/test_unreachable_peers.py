@@ -56,6 +56,7 @@ async def test_dead_peer_is_reported_once(tmp_path: Path) -> None:
     await swarm.stop()
 
 
+@pytest.mark.slow
 async def test_a_joiner_asks_live_peers_before_those_with_old_records(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
     for number in range(50):  # dead for half a minute; the records have not expired
@@ -178,6 +179,7 @@ async def test_partitioned_halves_merge_without_losing_progress(
     await swarm.stop()
 
 
+@pytest.mark.slow
 async def test_new_majority_joins_an_older_swarm_that_it_discovers_late(tmp_path: Path) -> None:
     lag = RUN.exchange.max_lag
     swarm = DividedSwarm(tmp_path, RUN)

@@ -72,6 +72,7 @@ async def serve_list(hub: MemoryHub, name: str, run: Manifest, access: Amendment
     return network
 
 
+@pytest.mark.slow
 async def test_a_blocked_peer_pauses_with_the_reason_until_it_is_unblocked(tmp_path: Path) -> None:
     run = organized_run()
     swarm = MemorySwarm(tmp_path, run)

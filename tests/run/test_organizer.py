@@ -93,6 +93,7 @@ def test_a_stale_copy_that_reaches_no_peer_does_not_supersede_a_published_amendm
     assert next_version(published, 0.0, confirmed=True) > published
 
 
+@pytest.mark.slow
 @pytest.mark.virtual
 async def test_a_finished_run_is_extended_retuned_and_finished_early_and_an_offline_peer_follows(
     tmp_path: Path,

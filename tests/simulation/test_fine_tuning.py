@@ -64,6 +64,7 @@ def test_peers_start_from_the_pretrained_model_and_exchange_only_what_they_train
     assert simulation.world.model_bytes == (adapters or size_of(dict(base.named_parameters())))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("peers", "shares"), [(1, ["@$^"]), (2, ["@^", "$"]), (4, ["@", "$", "^", "@"])])
 def test_sources_are_dealt_out_to_the_peers(folder: Path, peers: int, shares: list[str]) -> None:
     found = make(folder, lora=4, peers=peers)

@@ -169,6 +169,7 @@ def test_lordo_updates_its_basis_in_every_round(make_swarm: MakeSwarm) -> None:
     assert all(peer.averager.counts.exchanges for peer in swarm.peers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_defended", [False, True])
 def test_the_final_averaging_ends_on_one_model(is_defended: bool, make_swarm: MakeSwarm) -> None:
     """That model is the mean, unless a peer has clipped a delta or applied only part of it."""

@@ -104,6 +104,7 @@ def test_partners_are_chosen_by_weight_but_none_is_starved_or_flooded() -> None:
     assert counts["liar"] <= MAX_PREFERENCE * counts["equal"]
 
 
+@pytest.mark.slow
 def test_the_rule_is_plain_training_alone_and_raises_the_rate_in_a_swarm(make_swarm: MakeSwarm) -> None:
     experiment = make_experiment("peerloom", 4, peers=1)
     experiment = replace(experiment, run=replace(experiment.run, outer=OuterConfig(max_lr_scale=4)))

@@ -252,6 +252,7 @@ async def test_a_trained_peer_does_not_blame_the_first_donor_for_a_helpers_block
 # ---------------------------------------------------------------- frozen parameters
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_them", [True, False])
 async def test_frozen_parameters_are_downloaded_exactly_and_only_if_needed(
     hub: MemoryHub, tmp_path: Path, has_them: bool

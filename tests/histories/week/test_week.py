@@ -93,7 +93,7 @@ def test_a_peer_that_sees_the_dht_but_cannot_exchange_is_not_credited_with_the_w
     ("sleepers", "departure", "workers", "has_auxiliary"),
     [
         pytest.param(2, "suspend", 1, True, id="two laptops wake together"),
-        pytest.param(12, "pause", 2, True, id="twelve resume after the night shift has left"),
+        pytest.param(12, "pause", 2, True, id="twelve resume after the night shift has left", marks=pytest.mark.slow),
         pytest.param(27, "pause", 3, False, id="three of thirty train through the night", marks=pytest.mark.slow),
     ],
 )

@@ -135,6 +135,7 @@ def test_the_validation_set_is_small_equal_on_all_peers_and_cached(hub: FakeHub,
     assert read("ann") == expected
 
 
+@pytest.mark.slow
 def test_the_size_of_a_corpus_is_estimated_without_downloading_it(hub: FakeHub) -> None:
     tokens = estimate_tokens(RUN.data.corpus, RUN.load_tokenizer(), None, 1024)
     assert tokens == pytest.approx(FILES * DOCUMENTS * DOCUMENT_TOKENS, rel=0.2) and hub.sent_bytes < 100

@@ -71,6 +71,7 @@ async def test_a_peer_starts_from_the_folder_and_does_not_need_it_afterwards(tmp
     assert all(torch.equal(saved_state(swarm, "ann").fixed[name], tensor) for name, tensor in fixed.items())
 
 
+@pytest.mark.slow
 async def test_peer_without_the_folder_downloads_the_full_model_even_in_round_0(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "folder")
     run = replace(run_from(folder), inner_steps=10**6)  # round 1 is never reached
@@ -90,6 +91,7 @@ async def test_peer_without_the_folder_downloads_the_full_model_even_in_round_0(
     assert all(torch.equal(state.fixed[name], tensor) for name, tensor in causal_lm.fixed_tensors(model).items())
 
 
+@pytest.mark.slow
 async def test_a_peer_without_the_folder_searches_until_another_one_trains(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "folder", "llama")
     swarm = MemorySwarm(tmp_path / "swarm", run_from(folder))
@@ -117,6 +119,7 @@ async def test_folder_with_different_weights_is_refused(tmp_path: Path) -> None:
         await swarm.join("ann", init=other)
 
 
+@pytest.mark.slow
 async def test_frozen_values_that_a_donor_changed_are_refused(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "folder")
     swarm = MemorySwarm(tmp_path / "swarm", run_from(folder))

@@ -58,6 +58,7 @@ def printed_options(message: object) -> str:
     return str(message).rpartition("peer join ")[2]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual
 async def test_runs_on_different_data_stay_apart_and_a_restart_keeps_the_data(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN)

@@ -147,6 +147,7 @@ def test_a_run_with_a_budget_can_be_extended_and_finished_early() -> None:
     assert run.has_ended(early, 14, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual
 async def test_peer_resumes_its_token_count_and_ignores_false_claims(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, tiny_run().with_length(40 * 128, None, None))

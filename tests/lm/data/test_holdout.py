@@ -52,6 +52,7 @@ def load(path: Path | str, tokenizer: Tokenizer = TOKENIZER, length: int = LENGT
     return load_corpus(str(path), tokenizer, None, length=length)
 
 
+@pytest.mark.slow
 def test_every_file_and_every_topic_gives_its_share(tokenizer: Tokenizer, tmp_path: Path) -> None:
     write_chats(tmp_path / "general.jsonl", marks("a", 960) + marks("z", 40))
     write_chats(tmp_path / "identity.jsonl", marks("i", 40))
@@ -127,6 +128,7 @@ def test_unused_rows_are_reported_at_every_start(
                 assert re.search(r"59 rows, skipped 4 .*empty.* 2 were truncated and 3 dropped", text)
 
 
+@pytest.mark.slow
 def test_a_stream_counts_the_long_conversations_that_it_meets(
     tokenizer: Tokenizer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -194,6 +194,7 @@ def test_units_derived_from_file_sizes_cover_every_row_once(
     assert sorted(texts) == sorted(text for text in TEXTS if not held_out(text))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["failing", "hanging"])
 def test_while_the_hub_is_unreachable_other_data_is_read_and_no_window_is_lost_or_repeated(
     hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str

@@ -85,6 +85,7 @@ def test_the_order_depends_on_the_seed_and_the_epoch(tmp_path: Path) -> None:
     assert len(orders) == 9
 
 
+@pytest.mark.slow
 def test_one_document_in_a_hundred_is_held_out_for_any_number_of_shards(tmp_path: Path, kind: str) -> None:
     texts = random_texts(3000)
     share = sum(map(held_out, texts)) / len(texts)

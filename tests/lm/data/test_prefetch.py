@@ -158,6 +158,7 @@ def test_close_stops_a_thread_that_is_waiting_to_retry(monkeypatch: pytest.Monke
     assert not thread.is_alive()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["jsonl.zst", "folder"])
 def test_windows_match_the_documents_across_restarts(tmp_path: Path, kind: str) -> None:
     windows = open_documents(write_files(tmp_path, kind, random_texts())).windows(3, DataCursor())

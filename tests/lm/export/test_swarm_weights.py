@@ -141,6 +141,7 @@ async def test_the_exported_model_is_measured_and_described() -> None:
     assert "Warning" not in card
 
 
+@pytest.mark.slow
 async def test_three_random_peers_are_asked_whatever_they_claim() -> None:
     hub = MemoryHub()
     donors = await serve(hub, **{f"peer{number}": trained() for number in range(5)})
@@ -369,7 +370,8 @@ async def test_an_honest_swarm_is_exported_from_at_most_five_peers(peers: int, d
     assert len(found.peers) == downloads and found.vote and found.vote.is_majority
 
 
-@pytest.mark.parametrize("peers", [8, pytest.param(20, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("peers", [8, 20])
 async def test_two_colluders_never_supply_the_model(peers: int) -> None:
     hub = MemoryHub()
     crafted = with_noise(trained(), 5e-3, 99)

@@ -136,6 +136,7 @@ def test_unrepresentable_conversations_are_refused(
         SourceLoader(tokenizer, LENGTH, 1, 0, None).open([write_chats(tmp_path, *chats)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("small_bytes", [0, loader.SMALL_BYTES])
 def test_an_epoch_and_the_validation_set_hold_each_conversation_once_across_a_restart(
     run: Manifest, small_bytes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -236,6 +237,7 @@ def test_a_think_block_is_not_repeated_by_a_template_that_reads_only_the_field(t
     assert tokenizer.chat_text(inline) == theirs.apply_chat_template(separate, tokenize=False)
 
 
+@pytest.mark.slow
 def test_a_start_parses_the_tokenizer_once_and_keeps_the_template(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

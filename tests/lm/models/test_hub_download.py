@@ -160,6 +160,7 @@ def test_a_cut_connection_costs_no_byte(server: FakeHub) -> None:
     assert server.sent_bytes == TOTAL_BYTES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["failing", "portal", "no-cdn"])
 def test_an_outage_during_the_download_is_waited_out(server: FakeHub, mode: str) -> None:
     server.fault = CUT_BYTES, mode

@@ -79,6 +79,7 @@ def load_base(in_4bit: bool, folder: Path = BASE) -> Any:
     return AutoModelForCausalLM.from_pretrained(folder, **({"quantization_config": nf4} if in_4bit else {})).train()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_4bit", [False, True], ids=["lora", "qlora"])
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 1e-6), (torch.bfloat16, 1e-3)])
 def test_single_peer_matches_a_plain_peft_loop(
@@ -105,10 +106,9 @@ def test_single_peer_matches_a_plain_peft_loop(
         assert peer.train().rounds[-1]["loss"] == pytest.approx(loss.item(), rel=tolerance)
 
 
-@pytest.mark.parametrize("in_4bit", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["lora", "qlora"])
-@pytest.mark.parametrize(
-    "kind", ["llama", pytest.param("gpt2", marks=pytest.mark.slow), pytest.param("mixtral", marks=pytest.mark.slow)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("in_4bit", [False, True], ids=["lora", "qlora"])
+@pytest.mark.parametrize("kind", ["llama", "gpt2", "mixtral"])
 def test_exported_adapters_and_merged_models_have_the_trained_logits(kind: str, in_4bit: bool) -> None:
     run, home, tokens = lora_run(tiny(), kind, in_4bit), Home("home"), torch.arange(12)[None]
     peer = local_peer(run).train(3)
@@ -207,6 +207,7 @@ def test_a_changed_base_and_unsafe_file_names_are_refused() -> None:
             Manifest.parse(run.to_toml().replace("model.safetensors", name))
 
 
+@pytest.mark.slow
 @pytest.mark.virtual
 async def test_peers_share_only_adapters_and_a_download_of_the_base_resumes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -122,6 +122,7 @@ def run_json(folder: Path, *options: str) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.slow
 def test_a_home_and_its_exported_model_have_the_same_loss(home: Home, exported: Path) -> None:
     of_home, of_exported = (run_json(folder, "--tokens", "2000") for folder in (home.path, exported))
     assert (of_home["round"], of_exported["round"]) == (4, None)

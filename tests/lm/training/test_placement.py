@@ -54,6 +54,7 @@ def test_offloading_accounts_for_pinned_memory_rounding() -> None:
     assert choose_placement(sizes, 0, gpu_bytes=0, host_bytes=64).missing_bytes == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_offloading_gives_bitwise_identical_weights(optimizer: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     run = tiny(optimizer=optimizer)
