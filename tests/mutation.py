@@ -116,7 +116,7 @@ def sample_mutants(target: Target, seed: int) -> list[Mutant]:
 
 
 def survives(mutant: Mutant, tests: str) -> bool:
-    """Return whether the fast tests in some files or folders pass with a mutant."""
+    """Return whether the tests in some files or folders pass with a mutant."""
     if pid := os.fork():
         return os.waitpid(pid, 0)[1] == 0
     real = SourceFileLoader.get_code
@@ -129,7 +129,7 @@ def survives(mutant: Mutant, tests: str) -> bool:
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
     with patch.object(SourceFileLoader, "get_code", get_code):
         paths = [str(ROOT / "tests" / each) for each in tests.split()]
-        os._exit(pytest.main(["-x", "-m", "not slow", "-p", "no:cacheprovider", *paths]))
+        os._exit(pytest.main(["-x", "-m", "not long and not realtime", "-p", "no:cacheprovider", *paths]))
 
 
 def main() -> None:
