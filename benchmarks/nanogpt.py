@@ -86,7 +86,7 @@ def measure(options: Namespace, folder: Path) -> Report:
     folder.mkdir(parents=True, exist_ok=True)
     runs = [(machines, steps, lr) for (machines, steps), rates in BASELINES.items() for lr in rates]
     rows = []
-    for run in [*runs, *options.peers]:
+    for run in options.peers if options.no_baselines else [*runs, *options.peers]:
         name = "-".join(map(str, run)) if isinstance(run, tuple) else f"peers-{run}"
         path = folder / f"{name}.json"
         if not path.exists():
@@ -104,4 +104,5 @@ def measure(options: Namespace, folder: Path) -> Report:
 if __name__ == "__main__":
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--peers", type=int, nargs="*", default=[1, 2, 4, 8], help="(default: %(default)s)")
+    parser.add_argument("--no-baselines", action="store_true", help="run only the example, without speed-ups")
     run_benchmark(parser, measure)

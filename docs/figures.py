@@ -63,10 +63,11 @@ class Chart(NamedTuple):
 # ---------------------------------------------------------------- figures
 
 
-def table(report: Result) -> str:
-    """Return a report as the benchmark prints it, with its notes and failed checks."""
-    title = wrap(f"{report['title']}:")
-    return paragraphs(title, markdown(report["columns"], report["rows"]), remarks(report))
+def table(report: Result, *others: Result) -> str:
+    """Return a report as the benchmark prints it, with its notes and failed checks. Other reports add their rows."""
+    reports = (report, *others)
+    rows = [row for each in reports for row in each["rows"]]
+    return paragraphs(wrap(f"{report['title']}:"), markdown(report["columns"], rows), *map(remarks, reports))
 
 
 def grid(comparison: Result) -> str:
@@ -218,11 +219,18 @@ def _swarm_rows(comparisons: Sequence[Result]) -> list[dict[str, Any]]:
 
 
 def _runs_with_speedups(comparisons: Sequence[Result]) -> list[dict[str, Any]]:
-    """Return the runs with their speed-ups over those labeled "alone", which are left out."""
+    """Return the runs with their speed-ups over those labeled "alone", which are left out.
+
+    A run whose loss is below that of every baseline gets the speed-up of the best one, which is a lower bound.
+    """
     runs = {row["label"]: row for each in comparisons for row in each["runs"]}
     ends = {label: (row["seconds_simulated"], row["heldout_average"]) for label, row in runs.items()}
     baselines = [ends.pop(label) for label in runs if label.startswith("alone")]
-    return [runs[label] | {"speedup": interpolate_speedup(*end, baselines)} for label, end in ends.items()]
+    lowest = min(loss for _, loss in baselines)
+    return [
+        runs[label] | {"speedup": interpolate_speedup(seconds, max(loss, lowest), baselines)}
+        for label, (seconds, loss) in ends.items()
+    ]
 
 
 def shifts(*comparisons: Result) -> str:

@@ -97,9 +97,9 @@ def test_a_swarm_is_compared_with_baselines_that_were_recorded_separately() -> N
     assert figures.speedups(alone, swarm).splitlines()[2:] == [
         "| 8 | 500 | 1.800 | 4.0 | 3.0 | -25% | 2.0 | 8.0 | 8.0 |"
     ]
-    later = comparison(("8, peerloom", 10, 1.9), ("8, data-parallel", 20, 1.8))
+    later = comparison(("8, peerloom", 10, 1.9), ("8, data-parallel", 10, 1.5))
     assert figures.speedups(alone, swarm, later).splitlines()[2:] == [
-        "| 8 | 500 | 1.900 | 2.0 | 3.0 | +50% | 2.0 | 8.0 | 2.0 | 8.0 |"
+        "| 8 | 500 | 1.900 | 2.0 | 3.0 | +50% | 2.0 | 8.0 | 16.0 | 8.0 |"
     ]
     assert all(f">{each}<" in figures.speedup_chart(alone, swarm).svg for each in ("4.0", "2.0", "8.0"))
 
