@@ -260,6 +260,7 @@ class Swarm:
         """Close the swarm without waiting for the other ranks of a job to do the same."""
         if self.job is not None and error is not None:
             self.job.fail(error)
+            error = self.job.fault or error  # If another rank has failed first, this error is only a consequence.
         try:
             self._leave(error)
         finally:

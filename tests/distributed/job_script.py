@@ -35,6 +35,7 @@ parser.add_argument("--adapter", action="store_true", help="freeze the base, and
 parser.add_argument("--lordo", action="store_true", help="use LoRDO instead of AdamW")
 parser.add_argument("--timeout", type=float, default=200.0)
 parser.add_argument("--event", help="what the last rank does after its twelfth step")
+parser.add_argument("--late-watchdog", action="store_true", help="let the training thread be the first to save")
 args = parser.parse_args()
 
 
@@ -102,6 +103,9 @@ else:
     run = peer.Run("job", rounds=6, inner_steps=5, unit="rows", outer=outer, schedule=peer.ScheduleConfig("cosine"))
 swarm = peer.Swarm(args.link or run, args.home, listen="127.0.0.1").open()  # before there is a process group
 assert swarm.run.name == "job" and swarm.link and swarm.peer_id
+if args.late_watchdog:
+    assert swarm.job is not None
+    swarm.job.on_fault = lambda _: time.sleep(3600)
 
 model = Model(seed=bool(args.link))
 wrapped: nn.Module = model

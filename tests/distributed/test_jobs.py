@@ -123,6 +123,12 @@ def test_a_failed_rank_is_named_and_no_step_is_lost(processes: Processes, shape:
     assert saved_state(processes, shape).step == 12
 
 
+def test_a_failed_rank_is_named_instead_of_the_collective_that_it_breaks(processes: Processes) -> None:
+    assert all(start(processes, "ddp", "--timed", "--event", "SIGKILL", "--late-watchdog").wait())
+    assert "rank 1 has died" in processes.events("ddp", "stop")[0]["detail"]
+    assert saved_state(processes, "ddp").step == 12
+
+
 def test_a_signal_to_any_rank_saves_the_state_of_all(processes: Processes) -> None:
     job = start(processes, "fsdp", "--timed", "--event", "SIGTERM")
     assert job.wait()[-1] == -signal.SIGTERM
