@@ -574,6 +574,7 @@ class Averager:
             self._changed.notify()
 
         exchange.divergence = estimate_divergence(exchange.delta.distance, exchange.sweeps, exchange.model_norm)
+        self._deltas.forget(set(self._members.quorum.absent))
         asyncio.wrap_future(self._deltas.add(exchange)).add_done_callback(record_result)
         is_trusted = self.trust.is_trusted(exchange.partner)
         self._observer.sweeps.record(len(exchange.slices) if is_trusted else 0, runtime.monotonic())

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 
 from cachetools import LRUCache
 
@@ -43,8 +43,8 @@ FAST_WEIGHT_RATIO = 1.4
 class DeltaClipper:
     """Tracks the radius of each tensor.
 
-    In both methods, `norms` holds the L2 norm of the delta of each tensor, `sizes` its number of exchanged elements,
-    and `model_rms` is the RMS of all of this peer's weights.
+    In `clip` and `record`, `norms` holds the L2 norm of the delta of each tensor, `sizes` its number of exchanged
+    elements, and `model_rms` is the RMS of all of this peer's weights.
     """
 
     def __init__(self) -> None:
@@ -76,6 +76,11 @@ class DeltaClipper:
             self._absolute[name].add(partner, value)
             self._relative[name].add(partner, value / self._distance)
 
+    def forget(self, partners: Set[str]) -> None:
+        """Stop counting the distances to some partners, from the next call to `record` on."""
+        for median in (self._distances, *self._absolute.values(), *self._relative.values()):
+            median.forget(partners)
+
     def _radius(self, name: str, model_rms: float) -> float:
         model_rms = model_rms or 1.0
         if (absolute := self._absolute[name].value) is None:
@@ -97,3 +102,7 @@ class FastPartners:
         if weight <= FAST_WEIGHT_RATIO * (self._weights.value or weight):
             return None
         return self._clippers.setdefault(partner, DeltaClipper())
+
+    def forget(self, partners: Set[str]) -> None:
+        """Stop comparing speeds with those of some partners."""
+        self._weights.forget(partners)

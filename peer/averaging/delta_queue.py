@@ -11,6 +11,7 @@ import logging
 import math
 import random
 from collections import deque
+from collections.abc import Set
 from concurrent.futures import Future
 from statistics import fmean
 from typing import NamedTuple
@@ -142,6 +143,15 @@ class DeltaQueue:
             self._stall_s += runtime.monotonic() - began_s
 
         return self._replica.queue.post(apply)
+
+    def forget(self, partners: Set[str]) -> None:
+        """Let partners that have left no longer determine the clipping radius.
+
+        Their last distances could otherwise keep the radius too small for the partners that remain. This peer would
+        then stay in place while pulling those toward itself, which erases the work that only they hold.
+        """
+        self._clipper.forget(partners)
+        self._fast_partners.forget(partners)
 
     def update_trust(self) -> None:
         """Record the effects that the training thread has measured."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Set
 from statistics import median_low
 
 MAX_PARTNERS = 9
 """Number of recent partners that vote."""
 
 MAX_AGE = 64
-"""Number of later measurements after which a vote expires, so that partners that have left stop counting."""
+"""Number of later measurements after which a vote expires, so that former partners stop counting."""
 
 
 class PartnerMedian:
@@ -33,3 +34,7 @@ class PartnerMedian:
         recent = list(self._votes.items())[-MAX_PARTNERS:]
         self._votes = {name: vote for name, vote in recent if vote[0] > self._count - MAX_AGE}
         self.value = median_low(value for _, value in self._votes.values())
+
+    def forget(self, partners: Set[str]) -> None:
+        """Remove the votes of some partners. `value` changes only with the next measurement."""
+        self._votes = {name: vote for name, vote in self._votes.items() if name not in partners}

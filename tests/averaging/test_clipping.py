@@ -73,6 +73,16 @@ def test_a_returning_peer_widens_its_radius_until_it_follows_the_majority() -> N
     assert moves == sorted(moves) and moves[-1] == 0.4
 
 
+@pytest.mark.parametrize("has_left", [False, True])
+def test_a_close_partner_holds_the_radius_only_until_it_leaves(has_left: bool) -> None:
+    clipper = DeltaClipper()
+    applied(clipper, "ann", w=0.05)
+    clipper.forget({"ann" if has_left else "gus"})
+    first, *_, last = (applied(clipper, "ben", w=0.7)["w"] for _ in range(4))
+    assert first < 0.01
+    assert last == (0.7 if has_left else first)
+
+
 def test_honest_deltas_pass_while_their_size_doubles_in_every_sweep() -> None:
     """Each exchange covers one of eight tensors, so each tensor's own history is many sweeps old."""
     clipper = DeltaClipper()
