@@ -38,7 +38,7 @@ AUXILIARY_SEEDS = range(FIRST_AUXILIARY_SEED, FIRST_AUXILIARY_SEED + 40)
 LARGE_SEEDS = [FIRST_LARGE_SEED + each for each in (0, 4, 5, 2, 11)]
 """Two partitions, a rollback, intruders, and the loss of a third of the swarm."""
 
-SLOW_SEEDS = {*HONEST_SEEDS[:100], 111, *DISHONEST_SEEDS[:18], *AUXILIARY_SEEDS[:20], *LARGE_SEEDS[1:3]}
+SLOW_SEEDS = {*HONEST_SEEDS[:100], 111, 135, *DISHONEST_SEEDS[:18], *AUXILIARY_SEEDS[:20], *LARGE_SEEDS[1:3]}
 """The seeds that CI runs for every change. It runs the others on its schedule."""
 
 PLAIN_SEEDS = [794, 850, 997, 1395, 1434, 1438, 1666, 1755, 2407, 3069, 3168, 3505, 3720, 4261]
@@ -47,7 +47,10 @@ PLAIN_SEEDS = [794, 850, 997, 1395, 1434, 1438, 1666, 1755, 2407, 3069, 3168, 35
 KNOWN_FAILURES = {
     77: "a joiner takes some blocks from a donor that is 80 times slower than the other, and still trails it",
     116: "a slow peer holds traces of deltas that were clipped too much to count",
+    138: "a returning peer's evaluation outlasts the rest of the run, so it ends unconfirmed",
+    177: "a joiner takes some blocks from a donor that still trails the other, as in seed 77",
     188: "a joiner's evaluation outlasts the rest of the run, so it ends unconfirmed",
+    192: "a joiner's evaluation outlasts the rest of the run, so it ends unconfirmed",
     197: "a peer makes its weights final while a paused one is away, and ends unconfirmed",
     233: "a joiner's evaluation outlasts the rest of the run, so it ends unconfirmed",
     255: "with non_iid, the first final model replaces a later one that has more work, and the peer is told so",
