@@ -54,7 +54,7 @@ KNOWN_FAILURES = {
     197: "a peer makes its weights final while a paused one is away, and ends unconfirmed",
     233: "a joiner's evaluation outlasts the rest of the run, so it ends unconfirmed",
     255: "with non_iid, the first final model replaces a later one that has more work, and the peer is told so",
-    200_005: "a peer counts less than its weights hold for several sweeps, probably for the same reason as in seed 116",
+    200_011: "a peer holds traces of a delta that was clipped too much to count, as in seed 116",
 }
 
 MIN_APPLIED = {

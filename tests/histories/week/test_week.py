@@ -21,7 +21,7 @@ MIN_CASES = {
 }
 """For each seed, the number of situations to which each of the `INVARIANTS` must apply."""
 
-KNOWN_FAILURES = {1008: "one peer gets no alarm about an offline model with more work; the cause is not known"}
+KNOWN_FAILURES = {1008: "a returning peer's work spreads late, above all to one whose steps outlast two rounds"}
 
 
 def tier(seed: int) -> list[pytest.MarkDecorator]:
