@@ -6,6 +6,7 @@ import gc
 import importlib
 import math
 import multiprocessing
+import sys
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -364,13 +365,22 @@ class DDP(Contestant):
     def compute_gradients(self, due_s: float) -> float:
         self._due_s = due_s
         if not self._try_to_compute_gradients():
-            dist.destroy_process_group()
-            del self._ddp
-            gc.collect()  # closes the connections, on which other survivors may be waiting
+            self._leave_group()
             self._form_group(self.job.survivors)
             self.model.zero_grad()
             return max(0.0, time.monotonic() - due_s)
         return max(0.0, time.monotonic() - max(due_s, self._computed_s))
+
+    def _leave_group(self) -> None:
+        """Free the process group, which closes the connections on which other survivors may be waiting."""
+        group = dist.group.WORLD
+        dist.destroy_process_group()
+        del self._ddp
+        gc.collect()
+        # PowerSGD's callbacks refer to the group. If one of Gloo's threads dropped the last reference, it would try to
+        # join itself, and abort the process. The two references that remain are the variable and the argument.
+        while sys.getrefcount(group) > 2:
+            time.sleep(0.01)
 
     def _try_to_compute_gradients(self) -> bool:
         try:
