@@ -6,6 +6,7 @@ import logging
 import time
 from collections.abc import Sequence
 from contextlib import closing
+from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import NamedTuple
 
@@ -37,12 +38,34 @@ class _Ending(NamedTuple):
     device: str
 
 
+class Lockstep:
+    """Makes two processes take their steps together, until either of them closes its side.
+
+    A slower peer would otherwise skip rounds, so that the loss would depend on the speeds of the devices.
+    """
+
+    def __init__(self, partner: Connection) -> None:
+        self._partner = partner
+        self._has_partner = True
+
+    def wait(self) -> None:
+        """Block until the partner is ready for its next step too."""
+        if self._has_partner:
+            self._partner.send_bytes(b"ready")
+            self._has_partner = self._partner.recv_bytes() == b"ready"
+
+    def close(self) -> None:
+        """Let the partner continue alone."""
+        self._partner.send_bytes(b"done")
+
+
 def check_swarm(backends: Sequence[Backend], folder: Path) -> Result:
     """Train with one peer on each of two backends. The second joins after one round, and downloads the state."""
     processes = len(backends)
-    with worker_pool(processes) as pool:
+    one, other = Pipe()
+    with one, other, worker_pool(processes) as pool:
         homes = [folder / f"peer-{number}" for number in range(processes)]
-        endings = list(pool.map(_train, backends, homes, [None, homes[0]]))
+        endings = list(pool.map(_train, backends, homes, [None, homes[0]], [Lockstep(one), Lockstep(other)]))
     low, high = LOSS_BAND
     problems = {
         "the loss is outside the band": not all(low <= each.loss <= high for each in endings),
@@ -55,17 +78,20 @@ def check_swarm(backends: Sequence[Backend], folder: Path) -> Result:
     return Result("fail" if found else "pass", "; ".join([*found, detail]))
 
 
-def _train(backend: Backend, folder: Path, first: Path | None) -> _Ending:
+def _train(backend: Backend, folder: Path, first: Path | None, lockstep: Lockstep) -> _Ending:
     logging.getLogger("peer").setLevel(logging.ERROR)
     torch.set_num_threads(1)
     run = demo_run()
-    with closing(build_trainer(run, backend, folder)) as trainer:
+    with closing(lockstep), closing(build_trainer(run, backend, folder)) as trainer:
         bootstrap = _wait_for_first_round(Home(first)) if first else ()
         with join(run, trainer, folder, bootstrap=bootstrap, listen=LOOPBACK, lan=False, port_mapping=False) as peer:
             while not peer.optimizer.finished:
+                if peer.optimizer.progress.round:
+                    lockstep.wait()
                 due_s = time.monotonic() + STEP_S
                 peer.step()
                 time.sleep(max(0.0, due_s - time.monotonic()))
+            lockstep.close()  # The final averaging waits for any steps that the partner has left.
             is_one_model = peer.optimizer.finish()
     weights = {name: each.detach().cpu() for name, each in peer.replica.state.weights.items()}
     loss = measure_losses(run, heldout_tokens(run), [weights]).peers[0]

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import math
 import os
+import time
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
+from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +20,7 @@ from peer.averaging.delta import Delta
 from peer.lm.benchmark.correctness import check_codec_sizes
 from peer.lm.benchmark.results import Result, compare, write_report
 from peer.lm.benchmark.runner import ARCHITECTURES, run_checks
+from peer.lm.benchmark.swarm import Lockstep
 from peer.lm.device import Backend
 from peer.lm.manifest import Manifest
 from peer.lm.models.configs import preset_names
@@ -44,6 +49,22 @@ def test_the_gradient_of_every_architecture_of_the_presets_is_checked() -> None:
         return {Manifest.preset(name).config["model_type"] for name in names}
 
     assert architectures(ARCHITECTURES) == architectures(preset_names())
+
+
+def test_a_fast_peer_keeps_step_with_a_slow_one_until_that_has_finished() -> None:
+    taken = []
+
+    def train(partner: Connection, steps: int, step_s: float) -> None:
+        with closing(Lockstep(partner)) as lockstep:
+            for step in range(steps):
+                lockstep.wait()
+                time.sleep(step_s)
+                taken.append(step)
+
+    one, other = Pipe()
+    with one, other, ThreadPoolExecutor(2) as pool:
+        list(pool.map(train, [one, other], [5, 3], [0.0, 0.01]))
+    assert taken == [0, 0, 1, 1, 2, 2, 3, 4]
 
 
 def test_a_report_contains_no_path_address_or_key() -> None:
