@@ -379,7 +379,8 @@ class DDP(Contestant):
         gc.collect()
         # PowerSGD's callbacks refer to the group. If one of Gloo's threads dropped the last reference, it would try to
         # join itself, and abort the process. The two references that remain are the variable and the argument.
-        while sys.getrefcount(group) > 2:
+        end_s = time.monotonic() + 2 * self.job.timeout_s
+        while sys.getrefcount(group) > 2 and time.monotonic() < end_s:
             time.sleep(0.01)
 
     def _try_to_compute_gradients(self) -> bool:
