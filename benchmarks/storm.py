@@ -202,6 +202,7 @@ class Member:
         progress_s: Unix time of the last round or start.
         frozen_s: Time spent suspended since then.
         outages: Intervals of Unix time without a daemon.
+        freezes: Intervals of Unix time in which the daemon was suspended.
     """
 
     peer: EmulatedPeer
@@ -218,6 +219,7 @@ class Member:
     sampled_steps: int = 0
     tokens: int = 0
     outages: list[tuple[float, float]] = field(default_factory=list)
+    freezes: list[tuple[float, float]] = field(default_factory=list)
     outcomes: dict[str, tuple[str, str, float]] = field(default_factory=dict)  # exchange → outcome, partner, Unix time
     usage: dict[int, list[tuple[float, int, int]]] = field(default_factory=dict)  # pid → MB, files, threads
 
@@ -225,6 +227,18 @@ class Member:
     def name(self) -> str:
         """The name of its home."""
         return self.peer.home.path.name
+
+    def was_killed_near(self, time_s: float, margin_s: float) -> bool:
+        """Return whether an outage lies within `margin_s` seconds of the given Unix time.
+
+        A suspended daemon cannot complete an exchange, so only the time in which it was running counts.
+        """
+
+        def running_s(until_s: float) -> float:
+            frozen_s = sum(max(0.0, min(end_s, until_s) - max(start_s, time_s)) for start_s, end_s in self.freezes)
+            return until_s - time_s - frozen_s
+
+        return any(running_s(start_s) <= margin_s and time_s <= end_s + margin_s for start_s, end_s in self.outages)
 
     def count_new_events(self) -> None:
         """Add the daemon's new events to the totals."""
@@ -345,6 +359,7 @@ class FaultySwarm(EmulatedSwarm):
         def resume() -> None:
             send(signal.SIGCONT)
             member.frozen_s += time.time() - frozen_s
+            member.freezes.append((frozen_s, time.time()))
             member.active = True
 
         return resume
@@ -450,9 +465,11 @@ class FaultySwarm(EmulatedSwarm):
                 if outcome != APPLIED or partner is None or time_s > end_s - margin_s:
                     continue
                 other = partner.outcomes.get(exchange, ("missing",))[0]
-                killed = any(a - margin_s <= time_s <= b + margin_s for a, b in partner.outages)
-                if other not in (APPLIED, *CHOICES) and not killed:
-                    half_applied.append(f"{member.name} applied an exchange with {partner.name}, which logs: {other}")
+                if other not in (APPLIED, *CHOICES) and not partner.was_killed_near(time_s, margin_s):
+                    half_applied.append(
+                        f"{member.name} applied an exchange with {partner.name} at {time_s}, which logs: {other}; "
+                        f"it was down during {partner.outages}, and suspended during {partner.freezes}"
+                    )
         counts = Counter(reasons.values())
         return counts.pop(APPLIED, 0), counts, half_applied
 

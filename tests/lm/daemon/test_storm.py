@@ -7,9 +7,11 @@ import subprocess
 import sys
 from collections import Counter
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from benchmarks.storm import Member
 from tests.wan.conftest import emulation as emulation
 from tests.wan.forecast import KINDS, forecast
 
@@ -25,6 +27,12 @@ def test_fault_schedule_is_uniform_over_kinds_and_determined_by_its_seed(seed: i
     assert set(counts) == set(KINDS)
     assert max(counts.values()) - min(counts.values()) <= 1
     assert 60 < len(faults) < 180  # 120 are expected, with a standard deviation of 11
+
+
+@pytest.mark.parametrize(("time_s", "is_excused"), [(10, False), (32, True), (52, True), (60, True), (100, False)])
+def test_a_kill_excuses_only_exchanges_that_the_daemon_had_no_time_to_complete(time_s: int, is_excused: bool) -> None:
+    member = Member(Mock(), 0.0, outages=[(53, 71)], freezes=[(32, 50), (100, 118)])
+    assert member.was_killed_near(time_s, margin_s=15) == is_excused
 
 
 @pytest.mark.serial  # Beside the containers, a daemon starts so slowly that it would count as hung.
