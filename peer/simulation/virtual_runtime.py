@@ -28,7 +28,7 @@ from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, copy_context
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import Any, NamedTuple, Self, TypeVar
 
 import torch
 from greenlet import getcurrent, greenlet
@@ -282,6 +282,25 @@ class _Timer(asyncio.TimerHandle):
             super()._run()
 
 
+class _TorchMode(NamedTuple):
+    """The gradient mode and the CPU's autocast mode, with the defaults of a new thread.
+
+    torch stores them per thread of the operating system, which all greenlets share.
+    """
+
+    is_grad_enabled: bool = True
+    is_autocast_enabled: bool = False
+    autocast_dtype: torch.dtype = torch.bfloat16
+
+    def swap(self) -> _TorchMode:
+        """Make this mode the current one, and return the previous one."""
+        before = _TorchMode(torch.is_grad_enabled(), torch.is_autocast_enabled("cpu"), torch.get_autocast_dtype("cpu"))
+        torch.set_grad_enabled(self.is_grad_enabled)
+        torch.set_autocast_enabled("cpu", self.is_autocast_enabled)
+        torch.set_autocast_dtype("cpu", self.autocast_dtype)
+        return before
+
+
 class VirtualThread(greenlet):
     """A thread of a virtual process. It starts in the next iteration of the event loop."""
 
@@ -292,7 +311,7 @@ class VirtualThread(greenlet):
         self.gr_context = process.context.copy()
         self._process = process
         self._work = work
-        self._is_grad_enabled = True
+        self._torch_mode = _TorchMode()
         self._is_blocked = True
         self.loop.threads[self] = None
         self.wake()
@@ -315,21 +334,20 @@ class VirtualThread(greenlet):
         """Let this thread continue, if it is blocked."""
         if self._is_blocked:
             self._is_blocked = False
-            self.loop.call_soon(self._continue, context=self._process.context)
+            self.loop.call_soon(self._continue, self.switch, context=self._process.context)
 
     def kill(self) -> None:
         """Raise `GreenletExit` in this thread."""
-        self.parent = getcurrent()
-        with torch.set_grad_enabled(self._is_grad_enabled):
-            self.throw()
+        self._continue(self.throw)
         self.loop.threads.pop(self, None)
 
-    def _continue(self) -> None:
+    def _continue(self, enter: Callable[[], object]) -> None:
         self.parent = getcurrent()
-        # The gradient mode belongs to the operating system's thread, which all greenlets share.
-        with torch.set_grad_enabled(self._is_grad_enabled):
-            self.switch()
-            self._is_grad_enabled = torch.is_grad_enabled()
+        parent_mode = self._torch_mode.swap()
+        try:
+            enter()
+        finally:
+            self._torch_mode = parent_mode.swap()
 
 
 class _Condition:

@@ -76,6 +76,19 @@ async def test_each_thread_has_its_own_gradient_mode() -> None:
 
 
 @pytest.mark.virtual
+async def test_each_thread_has_its_own_autocast_mode() -> None:
+    def product_dtype(dtype: torch.dtype) -> torch.dtype:
+        with torch.autocast("cpu", dtype, enabled=dtype is not torch.float32):
+            runtime.sleep(1)
+            return (torch.eye(2) @ torch.eye(2)).dtype
+
+    dtypes = [torch.float32, torch.bfloat16]
+    assert await asyncio.gather(*(asyncio.to_thread(product_dtype, each) for each in dtypes)) == dtypes
+    assert not torch.is_autocast_enabled("cpu")
+    assert torch.get_autocast_dtype("cpu") is torch.bfloat16
+
+
+@pytest.mark.virtual
 @pytest.mark.parametrize("suspend_s", [0.5, 100])
 async def test_a_suspend_stops_the_timers_and_the_monotonic_clock_but_not_the_system_clock(suspend_s: float) -> None:
     process = VirtualProcess("ann")
