@@ -11,6 +11,7 @@ import gzip
 import math
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import torch
@@ -104,14 +105,24 @@ def measure_validation_loss(model: nn.Module) -> float:
 # ---------------------------------------------------------------- one peer
 
 
-def train(swarm: peer.Swarm, model: nn.Module, lr: float) -> bool:
+def train(opt: peer.Optimizer, model: nn.Module) -> bool:
     """Train until the run ends, and return whether `model` is the swarm's final model."""
-    opt = peer.Optimizer(swarm, model, create_adamw(model, lr))
     generator = torch.Generator().manual_seed(opt.shard + 1024 * opt.progress.total_steps)
     while not opt.finished:
         set_lr(opt, opt.schedule_position())
         opt.step(loss=compute_gradients(model, generator))
     return opt.finish()
+
+
+def watch_start(swarm: peer.Swarm, others: list[subprocess.Popen[bytes]], started: threading.Event) -> None:
+    """Stop all peers if one fails before `started` is set, because the others would wait for it forever."""
+    while not started.wait(1):
+        if any(each.poll() for each in others):
+            print("a peer has failed to start; fix any error above, and run the command again", file=sys.stderr)
+            for each in others:
+                each.terminate()
+            swarm.stop()
+            return
 
 
 def main() -> None:
@@ -133,7 +144,11 @@ def main() -> None:
         command = [sys.executable, __file__, "--peers", str(args.peers), "--lr", str(args.lr), "--link", swarm.link]
         homes = [] if args.link else [home / f"peer-{number}" for number in range(1, args.peers)]
         others = [subprocess.Popen([*command, "--home", each]) for each in homes]
-        is_final = train(swarm, model, args.lr)
+        started = threading.Event()
+        threading.Thread(target=watch_start, args=(swarm, others, started), daemon=True).start()
+        opt = peer.Optimizer(swarm, model, create_adamw(model, args.lr))  # This waits for the other peers.
+        started.set()
+        is_final = train(opt, model)
     if failed := sum(each.wait() != 0 for each in others):  # A swarm can finish without them.
         print(f"{failed} of the other peers did not finish", file=sys.stderr)
     if not is_final:

@@ -78,7 +78,7 @@ def split_data(example: str, folder: Path) -> tuple[list[str | Path], list[str |
 def test_every_example_is_tested_and_short() -> None:
     assert {each.name for each in EXAMPLES.glob("*.py")} == {*DIGITS, *TEXTS, "trl_grpo.py", "nanogpt.py"}
     lengths = {each.name: len(each.read_text().splitlines()) for each in EXAMPLES.glob("*.py")}
-    assert lengths.pop("nanogpt.py") <= 150  # It includes a whole recipe.
+    assert lengths.pop("nanogpt.py") <= 165  # It includes a whole recipe, and starts its own peers.
     assert max(lengths.values()) <= 65
 
 
@@ -101,6 +101,23 @@ def test_nanogpt_finishes_if_a_peer_dies(processes: Processes, tmp_path: Path) -
     second.kill()
     assert final_figures(processes, r"validation loss: ([\d.]+)", "ann")[0] < math.log(65)  # the loss of guessing
     assert "1 of the other peers" in processes.log("ann")
+
+
+@pytest.mark.realtime
+def test_nanogpt_stops_all_peers_if_one_cannot_start(tmp_path: Path) -> None:
+    (home := tmp_path / "ann").mkdir()
+    (obstacle := home / "peer-2").touch()
+    command = [sys.executable, str(EXAMPLES / "nanogpt.py"), "--peers", "3", "--steps", "60", "--home", str(home)]
+    # The peers inherit the pipes, so this returns only once all of them have exited.
+    failed = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
+    assert failed.returncode == 1
+    assert "a peer has failed to start" in failed.stderr
+    assert "validation loss" not in failed.stdout
+
+    obstacle.unlink()
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
+    assert ended.returncode == 0, ended.stderr
+    assert ended.stdout.count("validation loss") == 3
 
 
 @pytest.mark.realtime
