@@ -12,6 +12,7 @@ import re
 import subprocess
 import sys
 from argparse import ArgumentParser, Namespace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,17 +32,25 @@ STEPS = 2000
 TIMEOUT_S = 3600
 
 BASELINES = {
-    (1, 500): (2e-3, 4e-3, 8e-3),
-    (1, 1000): (3e-3, 5e-3),
-    (1, 2000): (1e-3, 4e-3),
-    (4, 500): (5e-3, 8e-3),
-    (8, 250): (5e-3,),
+    (1, 250): (2e-3, 4e-3, 8e-3),
+    (1, 500): (4e-3, 8e-3, 12e-3),
+    (1, 1000): (3e-3, 5e-3, 8e-3, 12e-3),
+    (1, 2000): (1e-3, 4e-3, 8e-3),
+    (4, 500): (5e-3, 8e-3, 12e-3),
+    (8, 250): (3e-3, 5e-3, 8e-3),
 }
 """Maps the number of machines and their steps to the learning rates that are tried."""
+
+VARIANTS = {
+    4: [(STEPS, 2e-3), (STEPS, 8e-3), (3000, nanogpt.LR)],
+    8: [(STEPS, 2e-3), (5000, nanogpt.LR)],
+}
+"""Maps a number of peers to the total steps and learning rates that are tried besides the example's defaults."""
 
 COLUMNS = {
     "method": ("method", ""),
     "machines": ("machines", ""),
+    "total steps": ("total_steps", ","),
     "steps of the fastest": ("steps", ","),
     "learning rate": ("lr", "g"),
     "validation loss": ("loss", ".3f"),
@@ -61,18 +70,19 @@ def train_baseline(machines: int, steps: int, lr: float) -> Row:
         optimizer.step()
     method = "data-parallel" if machines > 1 else "one machine"
     loss = nanogpt.measure_validation_loss(model)
-    return {"method": method, "machines": machines, "steps": steps, "lr": lr, "loss": loss}
+    return {"method": method, "total_steps": machines * steps, "steps": steps, "loss": loss}
 
 
-def train_peers(peers: int, folder: Path) -> Row:
+def train_peers(peers: int, total_steps: int, lr: float, folder: Path) -> Row:
     """Run the example, and return the highest loss that a peer prints and the most steps that a peer has taken."""
-    command = [sys.executable, nanogpt.__file__, "--peers", str(peers), "--steps", str(STEPS), "--home", str(folder)]
+    options = [f"--peers={peers}", f"--steps={total_steps}", f"--lr={lr}", f"--home={folder}"]
+    command = [sys.executable, nanogpt.__file__, *options]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
     losses = [float(each) for each in re.findall(r"validation loss: ([\d.]+)", ended.stdout)]
     if ended.returncode or len(losses) != peers:
         raise BenchmarkError(f"the example has failed with {peers} peers:\n{ended.stderr[-2000:]}")
     steps = [count_steps(Home(each)) for each in (folder, *folder.glob("peer-*"))]
-    row = {"method": "peerloom", "machines": peers, "steps": max(steps), "lr": nanogpt.LR, "loss": max(losses)}
+    row = {"method": "peerloom", "total_steps": total_steps, "steps": max(steps), "loss": max(losses)}
     return row | {"steps_by_peer": steps}
 
 
@@ -84,14 +94,16 @@ def count_steps(home: Home) -> int:
 def measure(options: Namespace, folder: Path) -> Report:
     """Return a row for each run."""
     folder.mkdir(parents=True, exist_ok=True)
-    runs = [(machines, steps, lr) for (machines, steps), rates in BASELINES.items() for lr in rates]
+    runs = [("baseline", machines, steps, lr) for (machines, steps), rates in BASELINES.items() for lr in rates]
+    for peers in options.peers:
+        runs += [("peers", peers, steps, lr) for steps, lr in [(STEPS, nanogpt.LR), *VARIANTS.get(peers, [])]]
     rows = []
-    for run in options.peers if options.no_baselines else [*runs, *options.peers]:
-        name = "-".join(map(str, run)) if isinstance(run, tuple) else f"peers-{run}"
+    for kind, machines, steps, lr in runs:
+        name = f"{kind}-{machines}-{steps}-{lr}"
         path = folder / f"{name}.json"
         if not path.exists():
-            row = train_baseline(*run) if isinstance(run, tuple) else train_peers(run, folder / name)
-            path.write_text(json.dumps(row))
+            train = train_baseline if kind == "baseline" else partial(train_peers, folder=folder / name)
+            path.write_text(json.dumps({"machines": machines, "lr": lr} | train(machines, steps, lr)))
         rows.append(json.loads(path.read_text()))
         log(json.dumps(rows[-1]))
     alone = [(row["steps"], row["loss"]) for row in rows if row["method"] == "one machine"]
@@ -104,5 +116,4 @@ def measure(options: Namespace, folder: Path) -> Report:
 if __name__ == "__main__":
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--peers", type=int, nargs="*", default=[1, 2, 4, 8], help="(default: %(default)s)")
-    parser.add_argument("--no-baselines", action="store_true", help="run only the example, without speed-ups")
     run_benchmark(parser, measure)
