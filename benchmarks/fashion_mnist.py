@@ -282,12 +282,15 @@ def measure(options: Namespace, folder: Path) -> Report:
             continue
         log(f"{name}: peerloom")
         swarm = run_virtual(train_swarm(task, define_run(task, split, options), folder / split), options.seed)
-        log(f"{name}: FedAvg")
-        fedavg = train_fedavg(task)
-        published = {"epochs": PUBLISHED_EPOCHS, "sent_mb": fedavg["sent_mb"], "accuracy": PUBLISHED[split]}
-        methods = {"peerloom": swarm, "FedAvg": fedavg, "FedAvg, published by Flower": published}
+        fedavg_mb = task.fedavg_bytes / 1e6
+        if options.gain:
+            methods = {f"peerloom, gain {options.gain:g}": swarm}
+        else:
+            log(f"{name}: FedAvg")
+            published = {"epochs": PUBLISHED_EPOCHS, "sent_mb": fedavg_mb, "accuracy": PUBLISHED[split]}
+            methods = {"peerloom": swarm, "FedAvg": train_fedavg(task), "FedAvg, published by Flower": published}
         rows += [{"split": name, "method": method, **row} for method, row in methods.items()]
-        if swarm["sent_mb"] > fedavg["sent_mb"]:
+        if swarm["sent_mb"] > fedavg_mb:
             failures.append(f"{name}: a peer has uploaded more than a client of FedAvg")
         if not swarm["is_one_model"]:
             failures.append(f"{name}: the peers have not confirmed that they hold the same model")
@@ -307,7 +310,7 @@ if __name__ == "__main__":
     parser.add_argument("--data", type=Path, default=DATA, metavar="FOLDER", help="folder of the four IDX files")
     parser.add_argument("--split", choices=SPLITS, help="run only this split")
     parser.add_argument("--epochs", type=float, default=6.4, help=f"Flower trains for {PUBLISHED_EPOCHS}")
-    parser.add_argument("--gain", type=float, help="a fixed gain instead of the automatic one")
+    parser.add_argument("--gain", type=float, help="run only the swarm, with a fixed gain instead of the automatic one")
     parser.add_argument("--keep-momentum", action="store_true", help="run only FedAvg, without resetting the momentum")
     parser.add_argument("--seed", type=int, default=0, help="seed of the initial weights, the batches and the swarm")
     run_benchmark(parser, measure)
