@@ -2,8 +2,8 @@
 
     python examples/nanogpt.py --peers 4
 
-Each peer is a process on this machine, and all of them together take 2,000 steps. nanoGPT publishes a validation loss
-of 1.88 for that many steps on one machine. Run the command again to resume. See docs/library-tutorial.md.
+Each peer is a process on this machine. The default length is enough for a validation loss below 1.88, which nanoGPT
+publishes for 2,000 steps on one machine. Run the command again to resume. See docs/library-tutorial.md.
 """
 
 import argparse
@@ -21,6 +21,7 @@ import peer
 
 LAYERS, HEADS, WIDTH, CONTEXT = 4, 4, 128, 64
 BATCH = 12
+MIN_PEER_STEPS = 700  # Beyond a few peers, more batches per step cannot make up for fewer steps.
 LR = 4e-3  # tuned for one machine; nanoGPT uses 1e-3
 WARMUP = 0.05  # fraction of the run
 
@@ -129,7 +130,7 @@ def main() -> None:
     """Run one peer. The first peer also starts the others, and passes them its join link."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--peers", type=int, default=1, help="number of peers to start and to wait for (default: 1)")
-    parser.add_argument("--steps", type=int, default=2000, help="steps of all peers together (default: 2000)")
+    parser.add_argument("--steps", type=int, help="steps of all peers together (default: 700 per peer, at least 2000)")
     parser.add_argument("--lr", type=float, default=LR, help=f"peak learning rate of one machine (default: {LR})")
     parser.add_argument("--home", type=Path, help="folder for checkpoints (default: runs/nanogpt-PEERS)")
     parser.add_argument("--link", help="join link of a run; only one peer is then started")
@@ -139,7 +140,8 @@ def main() -> None:
     torch.manual_seed(0)  # With equal initial weights, no peer has to download them.
 
     model = GPT()
-    run = peer.Run("nanogpt", rounds=10_000, round_seconds=5, tokens=args.steps, unit="steps")
+    steps = max(2000, MIN_PEER_STEPS * args.peers) if args.steps is None else args.steps
+    run = peer.Run("nanogpt", rounds=10_000, round_seconds=5, tokens=steps, unit="steps")
     with peer.Swarm(args.link or run, home=home, peers=args.peers) as swarm:
         command = [sys.executable, __file__, "--peers", str(args.peers), "--lr", str(args.lr), "--link", swarm.link]
         homes = [] if args.link else [home / f"peer-{number}" for number in range(1, args.peers)]
