@@ -12,6 +12,7 @@ import re
 import subprocess
 import sys
 from argparse import ArgumentParser, Namespace
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -28,22 +29,24 @@ from peer.system.home import Home
 
 Row = dict[str, Any]
 
-STEPS = 2000
 TIMEOUT_S = 3600
 
 BASELINES = {
     (1, 250): (2e-3, 4e-3, 8e-3),
     (1, 500): (4e-3, 8e-3, 12e-3),
-    (1, 1000): (3e-3, 5e-3, 8e-3, 12e-3),
+    (1, 1000): (5e-3, 8e-3, 12e-3),
     (1, 2000): (1e-3, 4e-3, 8e-3),
+    (1, 4000): (4e-3,),
     (4, 500): (5e-3, 8e-3, 12e-3),
-    (8, 250): (3e-3, 5e-3, 8e-3),
+    (4, 700): (8e-3,),
+    (8, 250): (5e-3,),
+    (8, 700): (8e-3,),
 }
 """Maps the number of machines and their steps to the learning rates that are tried."""
 
 VARIANTS = {
-    4: [(STEPS, 2e-3), (STEPS, 8e-3), (3000, nanogpt.LR)],
-    8: [(STEPS, 2e-3), (5000, nanogpt.LR)],
+    4: [(2000, 2e-3), (2000, nanogpt.LR), (2000, 8e-3)],
+    8: [(2000, nanogpt.LR)],
 }
 """Maps a number of peers to the total steps and learning rates that are tried besides the example's defaults."""
 
@@ -70,20 +73,25 @@ def train_baseline(machines: int, steps: int, lr: float) -> Row:
         optimizer.step()
     method = "data-parallel" if machines > 1 else "one machine"
     loss = nanogpt.measure_validation_loss(model)
-    return {"method": method, "total_steps": machines * steps, "steps": steps, "loss": loss}
+    row = {"method": method, "machines": machines, "lr": lr, "loss": loss}
+    return row | {"total_steps": machines * steps, "steps": steps}
 
 
-def train_peers(peers: int, total_steps: int, lr: float, folder: Path) -> Row:
-    """Run the example, and return the highest loss that a peer prints and the most steps that a peer has taken."""
-    options = [f"--peers={peers}", f"--steps={total_steps}", f"--lr={lr}", f"--home={folder}"]
-    command = [sys.executable, nanogpt.__file__, *options]
+def train_peers(peers: int, total_steps: int | None, lr: float, folder: Path) -> Row:
+    """Run the example, and return the highest loss that a peer prints and the steps that the peers have taken.
+
+    If `total_steps` is None, the run has the example's default length.
+    """
+    command = [sys.executable, nanogpt.__file__, f"--peers={peers}", f"--lr={lr}", f"--home={folder}"]
+    if total_steps is not None:
+        command.append(f"--steps={total_steps}")
     ended = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
     losses = [float(each) for each in re.findall(r"validation loss: ([\d.]+)", ended.stdout)]
     if ended.returncode or len(losses) != peers:
         raise BenchmarkError(f"the example has failed with {peers} peers:\n{ended.stderr[-2000:]}")
     steps = [count_steps(Home(each)) for each in (folder, *folder.glob("peer-*"))]
-    row = {"method": "peerloom", "total_steps": total_steps, "steps": max(steps), "loss": max(losses)}
-    return row | {"steps_by_peer": steps}
+    row = {"method": "peerloom", "machines": peers, "lr": lr, "loss": max(losses)}
+    return row | {"total_steps": sum(steps), "steps": max(steps), "steps_by_peer": steps}
 
 
 def count_steps(home: Home) -> int:
@@ -94,16 +102,18 @@ def count_steps(home: Home) -> int:
 def measure(options: Namespace, folder: Path) -> Report:
     """Return a row for each run."""
     folder.mkdir(parents=True, exist_ok=True)
-    runs = [("baseline", machines, steps, lr) for (machines, steps), rates in BASELINES.items() for lr in rates]
+    runs: dict[str, Callable[[], Row]] = {}
+    for (machines, steps), rates in BASELINES.items():
+        runs |= {f"baseline-{machines}-{steps}-{lr}": partial(train_baseline, machines, steps, lr) for lr in rates}
     for peers in options.peers:
-        runs += [("peers", peers, steps, lr) for steps, lr in [(STEPS, nanogpt.LR), *VARIANTS.get(peers, [])]]
+        for total_steps, lr in [*VARIANTS.get(peers, []), (None, nanogpt.LR)]:
+            name = f"peers-{peers}-{total_steps or 'default'}-{lr}"
+            runs[name] = partial(train_peers, peers, total_steps, lr, folder / name)
     rows = []
-    for kind, machines, steps, lr in runs:
-        name = f"{kind}-{machines}-{steps}-{lr}"
+    for name, train in runs.items():
         path = folder / f"{name}.json"
         if not path.exists():
-            train = train_baseline if kind == "baseline" else partial(train_peers, folder=folder / name)
-            path.write_text(json.dumps({"machines": machines, "lr": lr} | train(machines, steps, lr)))
+            path.write_text(json.dumps(train()))
         rows.append(json.loads(path.read_text()))
         log(json.dumps(rows[-1]))
     alone = [(row["steps"], row["loss"]) for row in rows if row["method"] == "one machine"]
