@@ -7,6 +7,7 @@ publishes for 2,000 steps on one machine. Run the command again to resume. See d
 """
 
 import argparse
+import atexit
 import gzip
 import math
 import subprocess
@@ -133,7 +134,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, help="steps of all peers together (default: 700 per peer, at least 2000)")
     parser.add_argument("--lr", type=float, default=LR, help=f"peak learning rate of one machine (default: {LR})")
     parser.add_argument("--home", type=Path, help="folder for checkpoints (default: runs/nanogpt-PEERS)")
-    parser.add_argument("--link", help="join link of a run; only one peer is then started")
+    parser.add_argument("--link", help="join link of a run, which sets its length; only one peer is then started")
     args = parser.parse_args()
     home = args.home or Path(f"runs/nanogpt-{args.peers}")
     torch.set_num_threads(1)  # The peers share this machine.
@@ -146,10 +147,14 @@ def main() -> None:
         command = [sys.executable, __file__, "--peers", str(args.peers), "--lr", str(args.lr), "--link", swarm.link]
         homes = [] if args.link else [home / f"peer-{number}" for number in range(1, args.peers)]
         others = [subprocess.Popen([*command, "--home", each]) for each in homes]
+        for each in others:
+            atexit.register(each.terminate)  # This has no effect on a peer that has already exited.
         started = threading.Event()
         threading.Thread(target=watch_start, args=(swarm, others, started), daemon=True).start()
         opt = peer.Optimizer(swarm, model, create_adamw(model, args.lr))  # This waits for the other peers.
         started.set()
+        if swarm.is_one_model:  # An earlier command has completed the run, so there is nobody to wait for.
+            others.clear()
         is_final = train(opt, model)
     if failed := sum(each.wait() != 0 for each in others):  # A swarm can finish without them.
         print(f"{failed} of the other peers did not finish", file=sys.stderr)
@@ -163,3 +168,5 @@ if __name__ == "__main__":
         main()
     except KeyboardInterrupt:
         sys.exit("interrupted; run the command again to resume")
+    except peer.PeerError as error:
+        sys.exit(f"error: {error}")

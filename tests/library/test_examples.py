@@ -78,7 +78,7 @@ def split_data(example: str, folder: Path) -> tuple[list[str | Path], list[str |
 def test_every_example_is_tested_and_short() -> None:
     assert {each.name for each in EXAMPLES.glob("*.py")} == {*DIGITS, *TEXTS, "trl_grpo.py", "nanogpt.py"}
     lengths = {each.name: len(each.read_text().splitlines()) for each in EXAMPLES.glob("*.py")}
-    assert lengths.pop("nanogpt.py") <= 165  # It includes a whole recipe, and starts its own peers.
+    assert lengths.pop("nanogpt.py") <= 175  # It includes a whole recipe, and starts its own peers.
     assert max(lengths.values()) <= 65
 
 
@@ -93,14 +93,30 @@ def test_one_command_trains_nanogpt_with_two_peers(tmp_path: Path) -> None:
 
 
 @pytest.mark.realtime
-def test_nanogpt_finishes_if_a_peer_dies(processes: Processes, tmp_path: Path) -> None:
+def test_nanogpt_finishes_if_a_peer_dies_and_does_not_retrain_it(processes: Processes, tmp_path: Path) -> None:
     processes.command = [sys.executable, EXAMPLES / "nanogpt.py"]
-    first = processes.start("ann", "--peers", "2", "--steps", "100", "--home", tmp_path / "ann")
+    options = ["--peers", "2", "--steps", "100", "--home", str(tmp_path / "ann")]
+    first = processes.start("ann", *options)
     processes.until(lambda: processes.events("ann/peer-1", "round"))
     (second,) = (each for each in psutil.Process(first.pid).children() if "--link" in each.cmdline())
     second.kill()
-    assert final_figures(processes, r"validation loss: ([\d.]+)", "ann")[0] < math.log(65)  # the loss of guessing
+    (loss,) = final_figures(processes, r"validation loss: ([\d.]+)", "ann")
+    assert loss < math.log(65)  # the loss of guessing
     assert "1 of the other peers" in processes.log("ann")
+
+    again = subprocess.run([*processes.command, *options], capture_output=True, text=True, timeout=DEADLINE_S)
+    assert again.returncode == 0, again.stderr
+    assert again.stdout == f"validation loss: {loss:.3f}\n"
+    assert sum(each["steps"] for each in processes.events("ann/peer-1", "round")) < 100
+
+
+@pytest.mark.realtime
+def test_nanogpt_leaves_no_peer_behind_if_the_first_one_fails(tmp_path: Path) -> None:
+    command = [sys.executable, str(EXAMPLES / "nanogpt.py"), "--peers", "2", "--lr=-1", "--home", str(tmp_path)]
+    # The other peer inherits the pipes, so this returns only once it has exited.
+    failed = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
+    assert failed.returncode == 1
+    assert failed.stderr.count("Traceback") == 1  # On its own, the other peer would fail to find the first one.
 
 
 @pytest.mark.realtime
