@@ -180,7 +180,10 @@ class StateReplacer:
             if state is not None and state.is_finite:
                 await self._restore(state, "anchor" if source == "anchor" else "checkpoint", "non-finite", why)
                 return
-        advice = f"; list the available checkpoints with: peer status --checkpoints{self._home.option}"
+        advice = (
+            ". If that does not help, the checkpoints have diverged too, so roll the run back or start it in a new "
+            f"home; list them with: peer status --checkpoints{self._home.option}"
+        )
         raise ConfigError(
             f"training diverged again after restoring an earlier state: {why}. Check the data and the hardware, try "
             f"float32, or lower the learning rate{advice if checkpoint_list.newest(self._home.path) else ''}"
