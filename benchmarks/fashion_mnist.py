@@ -283,12 +283,11 @@ def measure(options: Namespace, folder: Path) -> Report:
         log(f"{name}: peerloom")
         swarm = run_virtual(train_swarm(task, define_run(task, split, options), folder / split), options.seed)
         fedavg_mb = task.fedavg_bytes / 1e6
-        if options.gain:
-            methods = {f"peerloom, gain {options.gain:g}": swarm}
-        else:
+        methods = {f"peerloom, gain {options.gain:g}" if options.gain else "peerloom": swarm}
+        if not (options.gain or options.no_control):
             log(f"{name}: FedAvg")
             published = {"epochs": PUBLISHED_EPOCHS, "sent_mb": fedavg_mb, "accuracy": PUBLISHED[split]}
-            methods = {"peerloom": swarm, "FedAvg": train_fedavg(task), "FedAvg, published by Flower": published}
+            methods |= {"FedAvg": train_fedavg(task), "FedAvg, published by Flower": published}
         rows += [{"split": name, "method": method, **row} for method, row in methods.items()]
         if swarm["sent_mb"] > fedavg_mb:
             failures.append(f"{name}: a peer has uploaded more than a client of FedAvg")
@@ -311,6 +310,7 @@ if __name__ == "__main__":
     parser.add_argument("--split", choices=SPLITS, help="run only this split")
     parser.add_argument("--epochs", type=float, default=6.4, help=f"Flower trains for {PUBLISHED_EPOCHS}")
     parser.add_argument("--gain", type=float, help="run only the swarm, with a fixed gain instead of the automatic one")
+    parser.add_argument("--no-control", action="store_true", help="run only the swarm")
     parser.add_argument("--keep-momentum", action="store_true", help="run only FedAvg, without resetting the momentum")
     parser.add_argument("--seed", type=int, default=0, help="seed of the initial weights, the batches and the swarm")
     run_benchmark(parser, measure)
