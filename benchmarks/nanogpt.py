@@ -36,16 +36,14 @@ BASELINES = {
     (1, 500): (4e-3, 8e-3, 12e-3),
     (1, 1000): (5e-3, 8e-3, 12e-3),
     (1, 2000): (1e-3, 4e-3, 8e-3),
-    (1, 4000): (4e-3,),
     (4, 500): (5e-3, 8e-3, 12e-3),
     (4, 700): (8e-3,),
     (8, 250): (5e-3,),
-    (8, 700): (8e-3,),
 }
 """Maps the number of machines and their steps to the learning rates that are tried."""
 
 VARIANTS = {
-    4: [(2000, 2e-3), (2000, nanogpt.LR), (2000, 8e-3)],
+    4: [(2000, nanogpt.LR), (2000, 8e-3)],
     8: [(2000, nanogpt.LR)],
 }
 """Maps a number of peers to the total steps and learning rates that are tried besides the example's defaults."""
