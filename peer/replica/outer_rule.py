@@ -204,8 +204,9 @@ def adapt(config: OuterConfig, previous: OuterSettings, conditions: Conditions) 
     lag_steps = _lag_steps(config, conditions)
     min_gain, max_gain = _gain_range(config, speeds, conditions.run_steps / lag_steps)
     if conditions.is_non_iid and not conditions.is_normalized:
-        # With different data, a higher gain makes single peers overshoot, since SGD's steps grow with the gradient.
-        # The divergence does not show this, because it is a median. See "Federated learning" in docs/results.md.
+        # Different data makes single peers stray so far that their deltas are clipped, and a high gain then carries
+        # them farther away. The divergence is a median, so it does not show this. Other optimizers keep their range,
+        # since fine-tuning was measured with it. See "Federated learning" in docs/results.md.
         max_gain = min_gain
     max_lr_scale = _max_lr_scale(config, conditions)
     max_scale = min(max_lr_scale, max(1.0, speeds.growth / min_gain))
