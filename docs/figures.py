@@ -134,10 +134,18 @@ def _experiments(runs: Sequence[Row]) -> str:
 
 
 def federated(*reports: Result) -> str:
-    """Return the rows of several runs of fashion_mnist.py by split, with the published ones last."""
-    rows = [row for report in reports for row in report["rows"]]
+    """Return the distinct rows of fashion_mnist.py by split and length, each with a summary of its learning curve."""
+    rows: list[Row] = []
+    for row in (row for report in reports for row in report["rows"]):
+        if curve := row.get("curve"):
+            late = [point["accuracy"] for point in curve[len(curve) // 2 :]]
+            rows.append(row | {"gain": curve[-1].get("gain"), "range": f"{min(late):.0f} to {max(late):.0f}"})
+        elif row not in rows:  # Several recordings repeat the published result.
+            rows.append(row)
     splits = [row["split"] for row in rows]
-    return table({**reports[0], "rows": sorted(rows, key=lambda row: (splits.index(row["split"]), row["epochs"]))})
+    rows.sort(key=lambda row: (splits.index(row["split"]), round(row["epochs"])))
+    columns = reports[0]["columns"] | {"in the second half": ("range", ""), "gain": ("gain", ".1f")}
+    return table({**reports[0], "columns": columns, "rows": rows})
 
 
 def projection(comparison: Result) -> str:
