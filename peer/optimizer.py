@@ -383,8 +383,8 @@ def _warn_of_other_optimizers(weights: Tensors, optimizer: torch.optim.Optimizer
         logger.warning(
             f"the wrapped optimizer does not train '{others[0]}'. If another optimizer trains it adversarially, as in "
             "a GAN, the swarm's larger steps can make the model collapse; pass "
-            "outer=peer.OuterConfig(gain=1, max_lr_scale=1) to peer.Run, and start again in new homes. If nothing "
-            "trains it, freeze it"
+            "outer=peer.OuterConfig(gain=1, max_lr_scale=1) to peer.Run, give the critic a gradient penalty, and start "
+            "again in new homes. If nothing trains it, freeze it"
         )
 
 

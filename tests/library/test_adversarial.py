@@ -22,6 +22,7 @@ MODES = 2 * torch.stack([ANGLES.cos(), ANGLES.sin()], dim=1)
 STD = 0.15
 LATENT = 32
 BATCH = 64
+R1_WEIGHT = 0.05
 
 
 def mlp(inputs: int, outputs: int) -> nn.Module:
@@ -48,8 +49,11 @@ class GanScript(Script):
             runtime.sleep(0.1)
             real = MODES.repeat(BATCH // 8, 1) + STD * torch.randn(BATCH, 2, generator=random)
             fake = generator(torch.randn(BATCH, LATENT, generator=random))
+            scores = critic(real.requires_grad_())
+            (slopes,) = torch.autograd.grad(scores.sum(), real, create_graph=True)
+            penalty = R1_WEIGHT * slopes.square().sum(1).mean()
             critic_opt.zero_grad()
-            torch.autograd.backward(softplus(-critic(real)).mean() + softplus(critic(fake.detach())).mean())
+            torch.autograd.backward(softplus(-scores).mean() + softplus(critic(fake.detach())).mean() + penalty)
             critic_opt.step()
             opt.zero_grad()
             torch.autograd.backward(softplus(-critic(fake)).mean(), inputs=list(generator.parameters()))
