@@ -26,8 +26,10 @@ from peer.net.client import ClientOptions, connect
 from peer.net.dht import KNOWN_FILE
 from peer.net.join_link import JoinLink
 from peer.net.network import InternetNetwork
+from peer.net.records.summary import Stage
 from peer.node.config import SwarmConfig
 from peer.node.node import Node
+from peer.node.verdict import Outcome
 from peer.run.definition import Run
 from peer.run.organizer import is_organizer, require_invitations, start_or_resume
 from peer.statesync.run_config import fetch_run_config
@@ -178,7 +180,7 @@ class Swarm:
         if self._leader:
             return self._leader.has_run_ended
         components = self.node.components
-        return components is not None and components.replica.status.has_run_ended
+        return components is not None and components.replica.clock.stage is Stage.ENDED
 
     @property
     def is_one_model(self) -> bool:
@@ -188,7 +190,7 @@ class Swarm:
         the peers have the same model, and if that model is far worse than an earlier one. In the last two cases, a
         warning gives the reason.
         """
-        return (self._leader or self.node.verdict).is_one_model
+        return self._leader.is_one_model if self._leader else self.node.verdict.outcome is Outcome.ONE_MODEL
 
     @property
     def end(self) -> Stop | None:

@@ -19,7 +19,7 @@ from peer.averaging.reports import Report, find_suspects, median_report
 from peer.errors import Refusal
 from peer.membership.member_list import MemberList
 from peer.net.records.liveness import is_fresh
-from peer.net.records.summary import StateSummary
+from peer.net.records.summary import Stage, StateSummary
 from peer.net.records.token_count import partner_pull
 from peer.net.wire.peer_pb2 import Offer
 from peer.replica.auxiliary import AuxiliaryReplica
@@ -127,7 +127,7 @@ class Admission:
         status = self._replica.status
         pacer = self._pacer
         # Deltas are applied only between steps, so a sweep takes at least one step, however high the allowance is.
-        sweep_s = max(pacer.sweep_s, 0.0 if status.is_done else status.busy_s)
+        sweep_s = max(pacer.sweep_s, 0.0 if status.stage > Stage.TRAINING else status.busy_s)
         allowed_bits = pacer.sweep_s * pacer.allowance
         if offer.allowance_bits_per_s * sweep_s <= FASTER_RATIO * allowed_bits:
             return 0.0
@@ -140,7 +140,7 @@ class Admission:
         during the final averaging, because slow peers need it as much as fast ones.
         """
         ratio = self._replica.cap_weight(offer.summary.work_weight) / self._replica.work_weight
-        if self._replica.status.has_run_ended:
+        if self._replica.stage >= Stage.ENDED:
             ratio = 1.0
         weight = min(1.0, self._stats.relative_weight(partner, ratio))
         turns = min(MAX_TURNS, len(self._members.live) // 2, self._stats.counts.exchanges)
@@ -166,10 +166,6 @@ class AuxiliaryAdmission(Admission):
         replica = self._replica
         if check_offer(offer, replica.run.run_id, replica.summary, replica.limits.max_lag, self._pacer.slices) is None:
             summary = StateSummary.from_wire(offer.summary)
-            if not self._find_current_reports().keys() - {partner}:
-                # No other member is averaging with this peer, so it backs up its model. Jobs run in order, which
-                # ensures that the backup is made before the partner's delta is applied.
-                replica.queue.post(partial(replica.rely_on, partner))
             if self._members.is_possible(summary):
                 self._reports[partner] = _Received(
                     Report.of(offer, summary), replica.status.revision, runtime.monotonic()
@@ -187,7 +183,7 @@ class AuxiliaryAdmission(Admission):
         current.sort(key=lambda each: each.time_s)  # Otherwise, the members that have joined last would decide alone.
         if recent := [each.report for each in current if each.revision == revision]:
             median = median_report(recent[-RECENT_REPORTS:])
-            replica.queue.send("report", partial(self._follow_report, median, len(recent), revision))
+            replica.queue.send("report", partial(self._follow_report, median, revision))
         return self._suspects
 
     def choose_slices(self, partner: str, offer: Offer) -> Sequence[int] | Refusal:
@@ -228,12 +224,10 @@ class AuxiliaryAdmission(Admission):
         round = replica.status.round
         return {name: each for name, each in recent.items() if replica.limits.are_near(each.report.round, round)}
 
-    def _follow_report(self, report: Report, reporters: int, revision: int) -> None:
+    def _follow_report(self, report: Report, revision: int) -> None:
         """Apply the median report to the replica, unless its state has been replaced since the reports arrived."""
         if self._replica.revision == revision:
-            if reporters > 1:
-                self._replica.drop_fallback()
-            self._replica.follow_progress(report.round, report.is_done)
+            self._replica.follow_progress(report.round, report.stage)
             self._replica.follow_momentum(report.lag_s)
 
     def _is_greedy(self, partner: str) -> bool:

@@ -53,7 +53,7 @@ from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream
 from peer.net.ledbat import Bandwidth
 from peer.net.records.member import Claims, Member
-from peer.net.records.summary import StateSummary
+from peer.net.records.summary import Stage, StateSummary
 from peer.net.records.token_count import partner_pull
 from peer.net.records.work_counter import WorkCounter
 from peer.net.version import PROTOCOL
@@ -219,14 +219,16 @@ class Averager:
     @property
     def _makes_offers(self) -> bool:
         """Whether this peer initiates exchanges. An auxiliary peer only answers, since every member can dial it."""
-        return bool(self._run.exchange.per_round) and not (self._replica.status.is_final or self._replica.is_auxiliary)
+        return (
+            bool(self._run.exchange.per_round) and self._replica.stage < Stage.FINAL and not self._replica.is_auxiliary
+        )
 
     @property
     def _wait_s(self) -> float:
         """Time after which an offer may be possible, even if no exchange ends before."""
         if (due_s := min(each.next_offer_in_s for each in self._pacers.active)) > 0:
             return min(max(due_s, MIN_WAIT_S), self.interval_s)
-        return RETRY_S if self._members.live and not self._replica.status.is_final else OBSERVE_S
+        return RETRY_S if self._members.live and self._replica.stage < Stage.FINAL else OBSERVE_S
 
     def _advance(self) -> None:
         """Refill the token bucket, and take note of what has happened since the last call."""
@@ -454,7 +456,7 @@ class Averager:
         """Return the reason why this peer cannot exchange with the initiator at all, if there is one."""
         if self._leaving:
             return Refusal("stopping", "this peer is leaving the swarm; try another peer")
-        if self._replica.status.is_final:
+        if self._replica.stage is Stage.FINAL:
             return Refusal("finished", "the run has finished, so this peer no longer accepts exchanges")
         if partner == self._members.peer_id:
             return Refusal("self", "the offer uses this peer's own id; give each daemon a separate home folder")
@@ -469,7 +471,7 @@ class Averager:
     def _find_projections(self, partner: str, slices: int) -> list[int]:
         """Return the groups of matrices that an exchange of that many slices may project, in order of preference."""
         replica = self._replica
-        if slices > MAX_PROJECTING_SLICES or replica.status.is_done or not replica.bases.current:
+        if slices > MAX_PROJECTING_SLICES or replica.stage > Stage.TRAINING or not replica.bases.current:
             return []
         return [index for index in self._open.free_projections(partner) if index < self._projected.count]
 
@@ -618,9 +620,10 @@ class Averager:
         if self._run.exchange.is_throttled:
             round_s = self._run.round_seconds or (self._run.inner_steps or 0) * status.busy_s
         exchange_s = (round_s or FIRST_ROUND_S) / max(1, self._run.exchange.per_round)
-        if status.has_run_ended or (status.is_done and all(each.summary.is_done for each in self._members.live)):
+        stages = [status.stage, *(each.summary.stage for each in self._members.live)]
+        if status.stage >= Stage.ENDED or Stage.TRAINING not in stages:
             exchange_s = min(exchange_s, FINAL_EXCHANGE_S)
-        cpu_s = self._cpu_s if self._replica.device.type == "cpu" and not status.is_done else 0.0
+        cpu_s = self._cpu_s if self._replica.device.type == "cpu" and status.stage is Stage.TRAINING else 0.0
         return 2 * max(exchange_s, cpu_s / CPU_SHARE, MIN_EXCHANGE_S)
 
     @property

@@ -22,6 +22,7 @@ from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.score import Effect
 from peer.averaging.trust import AUXILIARY_BENEFIT
+from peer.net.records.summary import Stage
 from peer.replica.replica import Replica
 from peer.replica.state import SuppressOutOfMemory, is_out_of_memory
 from peer.system import runtime
@@ -121,11 +122,11 @@ class DeltaQueue:
             began_s = runtime.monotonic()
             # Final weights must not change. A delta that was computed before the state was replaced is dropped too,
             # because it refers to the old weights.
-            if replica.status.is_final or replica.revision != exchange.revision:
+            if replica.stage is Stage.FINAL or replica.revision != exchange.revision:
                 return
             # With non-IID data, an honest partner may raise this peer's loss. A peer that is done or auxiliary has no
             # gradients to measure with.
-            is_measured = not (replica.run.exchange.non_iid or replica.clock.is_done or replica.is_auxiliary)
+            is_measured = not (replica.run.exchange.non_iid or replica.stage > Stage.TRAINING or replica.is_auxiliary)
             is_measured &= exchange.pull >= MIN_MEASURED_PULL
             batches = range(len(delta.layout.batches))
             sample = delta.take_sample(self._random.sample(batches, len(batches))) if is_measured else None

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from peer.averaging.projection import GROUPS
 from peer.errors import ProtocolError, Refusal, refusal_from_peer
-from peer.net.records.summary import StateSummary, check_lag, check_partner
+from peer.net.records.summary import Stage, StateSummary, check_lag, check_partner
 from peer.net.records.token_count import MIN_WORK_WEIGHT
 from peer.net.version import check_protocol
 from peer.net.wire.peer_pb2 import Answer, Offer
@@ -65,7 +65,8 @@ def _check_overwrite(one: StateSummary, other: StateSummary) -> Refusal | None:
     weights. If its own model contains more work, that work would be lost.
     """
     light, heavy = sorted((one, other), key=lambda each: each.work_weight)
-    if light.work_weight == MIN_WORK_WEIGHT < heavy.work_weight and light.tokens > heavy.tokens and not heavy.is_done:
+    is_overwritten = light.work_weight == MIN_WORK_WEIGHT < heavy.work_weight
+    if is_overwritten and light.tokens > heavy.tokens and heavy.stage is Stage.TRAINING:
         return Refusal("busy", "the exchange would overwrite the model that has more work; retry later")
     return None
 

@@ -11,7 +11,7 @@ from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.pacing import Pacers, SweepTimer
 from peer.membership.member_list import MemberList
 from peer.net.records.member import Claims
-from peer.net.records.summary import NON_IID_ADVICE
+from peer.net.records.summary import NON_IID_ADVICE, Stage
 from peer.replica.replica import Replica
 from peer.system import runtime
 from peer.system.units import duration, rate
@@ -88,7 +88,7 @@ class SwarmObserver:
         min_idle_s = max(status.round_s, self._pacers.main.sweep_s)
         sweep_s = self.sweeps.estimate(runtime.monotonic(), self._pacers.main.idle_sweep_s, min_idle_s)
         for pacer in self._pacers.active:
-            pacer.useful_sweep_s = 0.0 if status.is_done else replica.useful_sweep_s
+            pacer.useful_sweep_s = 0.0 if status.stage > Stage.TRAINING else replica.useful_sweep_s
         replica.queue.send("swarm", partial(replica.observe_swarm, live, members.count, idle))
         if self._run.exchange.per_round:
             replica.queue.send("mixing", partial(replica.observe_mixing, sweep_s, self._stats.divergence.median))

@@ -13,7 +13,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from peer.averaging.neighbors import DEGREE
-from peer.net.records.summary import StateSummary
+from peer.net.records.summary import Stage, StateSummary
 from peer.net.wire.peer_pb2 import Offer
 
 MIN_LAG_S, MAX_LAG_S = 1e-3, 1e9
@@ -31,7 +31,7 @@ class Report(NamedTuple):
     """A member's progress, the lag of its outer momentum, and the partners that it accuses of harmful deltas."""
 
     round: int
-    is_done: bool
+    stage: Stage
     lag_s: float
     accused: frozenset[str] = frozenset()
 
@@ -40,7 +40,7 @@ class Report(NamedTuple):
         """Return the report in an offer, with all values within bounds."""
         lag_s = min(offer.lag_s, MAX_LAG_S) if offer.lag_s > MIN_LAG_S else MIN_LAG_S
         accused = frozenset(each[:32] for each in offer.accused[:DEGREE])
-        return cls(summary.round, summary.is_done, lag_s, accused)
+        return cls(summary.round, summary.stage, lag_s, accused)
 
 
 def median_report(reports: Sequence[Report]) -> Report:

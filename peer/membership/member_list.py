@@ -20,12 +20,14 @@ from pydantic import TypeAdapter
 
 from peer.errors import ConfigError, Refusal
 from peer.membership.credits import Credit, count_credits
+from peer.membership.final_model import find_finishers, is_superseded
 from peer.membership.quorum import MAX_VOTERS, Presence, Quorum
 from peer.membership.sampling import CLOCK_SLACK_S, MAX_PER_PARTNER, PeerSample
 from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_any, open_request
 from peer.net.dht_keys import SwarmSize
+from peer.net.records.fingerprint import Projection
 from peer.net.records.liveness import LIFE_S, greatest_age_s, refresh_interval_s
-from peer.net.records.summary import StateSummary
+from peer.net.records.summary import Stage, StateSummary
 from peer.net.version import PROTOCOL, Version
 from peer.net.version_skew import describe_skew, describe_swarm_version
 from peer.net.wire.peer_pb2 import Message
@@ -265,7 +267,7 @@ class MemberList:
             if each.addresses and each.peer_id in self.amendment.access.invited:
                 self._reported_work[each.peer_id] = each.claims.work
         known = [each for each in self._sample.records(self.now()) if each.version.is_compatible]
-        admitted = [each for each in known if self.may_vote(each.peer_id)]
+        admitted = [each for each in known if self._has_vote(each)]
         quorum = self.quorum.without(lambda peer_id, _: not self.may_vote(peer_id))
         self.quorum = quorum.observe(admitted, self.now(), self.count + 1, is_complete)
         await self._count_absence()
@@ -276,11 +278,30 @@ class MemberList:
     async def find_last_records(self) -> list[Member]:
         """Return the last record of each other member, online or not, starting with the most tokens.
 
-        A record was written `LIFE_S` before its `expires_s`, and its summary is a claim. See `Network.last_records`.
+        A record was written `LIFE_S` before its `expires_s`. See `Network.last_records`. Members that have ended the
+        run are added to the quorum, which is how this peer learns of an end that it has missed.
         """
         others = [each for each in await self.network.last_records(self.run_id) if each.peer_id != self.peer_id]
         members = [each for each in others if each.version.is_compatible and self._is_member(each)]
+        finishers = [each for each in members if self.is_finisher(each.summary) and self._has_vote(each)]
+        self.quorum = self.quorum.observe(finishers, self.now(), self.count + 1, is_complete=False)
         return sorted(members, key=lambda each: each.summary.tokens, reverse=True)
+
+    def is_finisher(self, summary: StateSummary) -> bool:
+        """Return whether a summary describes the final model of the run, as the run is amended now."""
+        amendment = self.amendment
+        is_current = summary.stage is Stage.FINAL and summary.generation == amendment.generation
+        return is_current and self._run.has_ended(amendment, summary.round, summary.tokens)
+
+    def find_voters(self, own: StateSummary) -> Quorum:
+        """Return the quorum without the members whose final averaging no longer concerns a peer in this state."""
+        return self.quorum.without(lambda _, other: is_superseded(other, own, self._run, self.amendment))
+
+    def find_finishers(self, own: StateSummary, origin: Projection) -> dict[str, StateSummary]:
+        """Return the members and the auxiliary peers that hold the model on which the run has ended, if it has."""
+        summaries = {name: each.summary for name, each in self.find_voters(own).known.items()}
+        summaries |= {each.peer_id: each.summary for each in self.auxiliaries if self.is_finisher(each.summary)}
+        return find_finishers(summaries, origin)
 
     async def _count_absence(self) -> None:
         """Count the time since the last refresh against silent members, if the public node answered then and now."""
@@ -394,6 +415,13 @@ class MemberList:
     def may_vote(self, peer_id: str) -> bool:
         """Return whether a peer is admitted, and is not an auxiliary peer."""
         return self.check_access(peer_id) is None and not self.is_auxiliary(peer_id)
+
+    def _has_vote(self, record: Member) -> bool:
+        """Return whether a record counts in the quorum. A final model counts only if there has been time for it."""
+        is_premature = record.summary.stage is Stage.FINAL and not self.is_possible(
+            record.summary, record.expires_s - LIFE_S
+        )
+        return self.may_vote(record.peer_id) and not is_premature
 
     async def refresh_amendment(self) -> bool:
         """Fetch the amendment from other peers and return whether it changed."""

@@ -1,7 +1,6 @@
 """Who is entitled to vote, and what most of them hold.
 
-`count_votes` makes the decisions that rest on other peers' word, such as whether a download is genuine, whether a run
-has ended on one model, and which model to export.
+`count_votes` makes the decisions that rest on most peers' word, above all whether they have agreed on one final model.
 
 **Members that have left do not count.** A peer's `Quorum` forgets a member as soon as it says goodbye. Silence is
 ambiguous, because the observer may be the one that is cut off. The run's public node breaks the tie, like the witness
@@ -19,7 +18,7 @@ from typing import Any, NamedTuple, TypeVar
 from peer.net.dht_keys import key_distance
 from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Member
-from peer.net.records.summary import StateSummary
+from peer.net.records.summary import Stage, StateSummary
 from peer.net.wire.peer_pb2 import Summary
 
 MAX_VOTERS = 64
@@ -104,7 +103,7 @@ class Presence(StrEnum):
     ONLINE = "online"
     SILENT = "silent"  # Its record has not been renewed on time.
     MISSING = "missing"  # It has been silent while the public node was reachable.
-    WITHDRAWN = "withdrawn"  # It has left after voting with its final weights.
+    WITHDRAWN = "withdrawn"  # It has left after its final averaging, and keeps its vote.
 
 
 @dataclass(frozen=True)
@@ -118,7 +117,7 @@ class Voter:
     @property
     def is_current(self) -> bool:
         """Whether `summary` still describes the member's model."""
-        return self.presence is Presence.ONLINE or self.summary.is_final
+        return self.presence is Presence.ONLINE or self.summary.stage >= Stage.UNCONFIRMED
 
 
 @dataclass(frozen=True)
@@ -169,12 +168,13 @@ class Quorum:
         if is_complete:
             for name in self.select(Presence.ONLINE):
                 summary = known[name].summary
-                known[name] = Voter(summary, Presence.WITHDRAWN if summary.is_final else Presence.SILENT)
+                has_voted = summary.stage >= Stage.UNCONFIRMED
+                known[name] = Voter(summary, Presence.WITHDRAWN if has_voted else Presence.SILENT)
             known = {name: each for name, each in known.items() if each.missing_s < ABSENCE_S}
         for record in records:
             if record.addresses and is_fresh(record, now_s):
                 known[record.peer_id] = Voter(record.summary, Presence.ONLINE)
-            elif record.summary.is_final:
+            elif record.summary.stage >= Stage.UNCONFIRMED:
                 known[record.peer_id] = Voter(record.summary, Presence.WITHDRAWN)
             elif record.addresses:
                 known.setdefault(record.peer_id, Voter(record.summary, Presence.SILENT))

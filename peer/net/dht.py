@@ -43,7 +43,7 @@ from peer.net.lookup import look_up
 from peer.net.obstacles import Obstacle
 from peer.net.records.archive import MAX_RECORDS_PER_RUN, RecordArchive
 from peer.net.records.liveness import LIFE_S, RETENTION_S
-from peer.net.records.summary import StateSummary
+from peer.net.records.summary import Stage, StateSummary
 from peer.net.records.token_count import MAX_TOKENS
 from peer.net.tickets import PEER_ID
 from peer.net.version import PROTOCOL, Version
@@ -510,10 +510,14 @@ class Dht:
         return await self._node.store(_record_key(member), member.peer_id, signed, member.expires_s)
 
     async def archive(self, signed: bytes) -> None:
-        """Leave a record with this node and the bootstrap nodes, if that is due or if the record is a tombstone."""
+        """Leave a record with this node and the bootstrap nodes, if that is due or if the record is the last one.
+
+        A tombstone and the record of a final model are sent at once, because those who are absent depend on them.
+        """
         member = open_record(signed)
         self._archive.add(member)
-        is_due = not member.addresses or runtime.uptime() >= self._archive_due_s.get(member.run_id, 0.0)
+        is_last = not member.addresses or member.summary.stage is Stage.FINAL
+        is_due = is_last or runtime.uptime() >= self._archive_due_s.get(member.run_id, 0.0)
         if is_due and await self._check_in(CheckInRequest(record=signed)):
             self._archive_due_s[member.run_id] = runtime.uptime() + ARCHIVE_S
 

@@ -7,7 +7,7 @@ import math
 from functools import partial
 
 from peer.membership.member_list import MemberList
-from peer.net.records.summary import check_lag, check_partner
+from peer.net.records.summary import Stage, check_lag, check_partner
 from peer.node.attendance import ABSENCE_TIMEOUT_S, Attendance, Wait, decide_wait
 from peer.replica.replica import Replica
 from peer.system.units import counted, duration
@@ -52,7 +52,7 @@ class AbsenceMonitor:
         """Return why this peer has to wait now, or None if it may train."""
         if not self._run.exchange.is_throttled or self._replica.is_auxiliary:
             return None
-        if self._members.amendment.decay or any(each.summary.is_done for each in self._members.live):
+        if self._members.amendment.decay or any(each.summary.stage > Stage.TRAINING for each in self._members.live):
             return None
         attendance = self._observe()
         wait = decide_wait(attendance, self.waited_s, is_arriving)

@@ -42,7 +42,7 @@ class Components:
         self.absence = AbsenceMonitor(members, replica, config.peers)
         self.ending = Ending(
             members,
-            validator,
+            replica,
             FinalCheck(validator, self.checkpoints, home),
             self.averager,
             self.state_server,

@@ -1,4 +1,4 @@
-"""The end of a run: exchange until agreement is measured or until a deadline, make the weights final, and count votes.
+"""The end of a run: exchange until agreement is measured or until a deadline, and give the verdict.
 
 Peers learn of each other's models only through the fingerprints in their records. A peer that leaves keeps its
 fingerprint in its tombstone, so that nobody has to wait for the last peer to see it. `peer.node.verdict` makes the
@@ -20,12 +20,12 @@ from peer.membership.quorum import ABSENCE_S, Presence, Quorum
 from peer.net.records.fingerprint import Fingerprint
 from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Member
-from peer.net.records.summary import MAX_ROUND, StateSummary
+from peer.net.records.summary import Stage, StateSummary
 from peer.node.convergence import Convergence
 from peer.node.final_check import FinalCheck
-from peer.node.verdict import TARGET_DISTANCE, Outcome, Verdict, has_agreed, judge, judge_latecomer
+from peer.node.verdict import TARGET_DISTANCE, Outcome, Verdict, has_agreed, judge
+from peer.replica.replica import Replica
 from peer.replica.state import size_of
-from peer.replica.validator import Validator
 from peer.statesync.server import StateServer
 from peer.statesync.sync import StateSync
 from peer.system import runtime
@@ -47,8 +47,12 @@ REPORT_S = 60.0
 MIN_INTERVAL_S, MAX_INTERVAL_S = 0.5, 10.0
 """Bounds on the time between two measurements, which is otherwise a quarter of a round."""
 
-QUORUM_KEY, FINAL_MODEL_KEY, SUCCESS_KEY = "peer.quorum", "peer.final_model", "peer.success"
-"""Keys in `State.extra` of the quorum, of the other members' successes, and of the explanation of this peer's."""
+QUORUM_KEY, SUCCESS_KEY = "peer.quorum", "peer.success"
+"""Keys in `State.extra` of the quorum, and of the explanation of the verdict if the run has ended on this model."""
+
+AWAITS_ROLLBACK = Verdict(
+    Outcome.UNCONFIRMED, "the organizer has rolled the run back, but no peer has sent these weights; join again later"
+)
 
 logger = logging.getLogger(__name__)
 
@@ -58,7 +62,7 @@ class Ending:
 
     Args:
         members: The member list.
-        validator: Holds the replica, and checks that the final averaging has not harmed it.
+        replica: The peer's replica.
         final_check: Checks the quality of the final model.
         averager: The averager, which must be running during `run`.
         server: Serves this peer's state.
@@ -71,216 +75,187 @@ class Ending:
     def __init__(
         self,
         members: MemberList,
-        validator: Validator,
+        replica: Replica,
         final_check: FinalCheck,
         averager: Averager,
         server: StateServer,
         sync: StateSync,
     ) -> None:
         self._members = members
-        self._validator = validator
-        self._replica = validator.replica
+        self._replica = replica
         self._final_check = final_check
-        self._checked: Fingerprint | None = None  # the last final model that has been checked
-        self._defect = ""
         self._averager = averager
         self._server = server
         self._sync = sync
         self.progress = ""
         self._reported_s = 0.0
-        self._quorum = members.quorum  # It stops following the member list once it has confirmed the model.
         self._reached: dict[tuple[str, int], int] = {}  # the highest round of each partner in each generation
-        self._success = ""  # the detail of the verdict with which this peer has succeeded
-        self._replica.state_hooks.append(self._state_dict)
+        self._defect: tuple[Fingerprint | None, str] = None, ""  # the last model that has been checked, and the result
+        self._verdict = Verdict(Outcome.UNFINISHED, "")  # that of the last final averaging
+        replica.state_hooks.append(self._state_dict)
 
     @property
     def verdict(self) -> Verdict:
         """The verdict if this peer were to leave now."""
-        status = self._replica.status
-        if status.is_final and self._awaits_rollback:
-            detail = "the organizer has rolled the run back, but no peer has sent these weights; join again later"
-            return Verdict(Outcome.UNCONFIRMED, detail)
-        if status.is_final and self._defect:
-            return Verdict(Outcome.DEGRADED, f"the final model is degraded: {self._defect}")
-        if status.is_final and self._checked:
-            verdict = self._judge()
-            if self._replica.summary.has_succeeded or not verdict.is_one_model:
-                return verdict
-        if status.is_done:
-            detail = "this peer left before the final averaging was complete, so its model may differ from that of the "
-            outcome = Outcome.UNCONFIRMED if status.has_run_ended else Outcome.UNFINISHED
-            return Verdict(outcome, f"{detail}others; to complete it, run the same command again")
-        return Verdict(Outcome.UNFINISHED, "this peer left before the end of the run")
-
-    @property
-    def is_confirmed(self) -> bool:
-        """Whether this peer's model is confirmed, so that peers that appear later no longer change it.
-
-        A peer that has succeeded alone may still follow others that have succeeded without knowing of it.
-        """
-        if not self._replica.status.is_final or self._awaits_rollback:
-            return False
-        if self._quorum.known:
-            return self._judge().is_one_model
-        own = self._replica.summary
-        others = [each.summary for each in self._members.live if each.summary.has_succeeded]
-        return self._has_ended_run and all(own.has_same_model(each, self._replica.status.origin) for each in others)
+        stage = self._replica.stage
+        if stage is Stage.TRAINING:
+            return Verdict(Outcome.UNFINISHED, "this peer left before the end of the run")
+        if stage >= Stage.UNCONFIRMED:
+            return AWAITS_ROLLBACK if self._awaits_rollback else self._verdict
+        detail = (
+            "this peer left before the final averaging was complete, so its model may differ from that of the others; "
+            "to complete it, run the same command again"
+        )
+        return Verdict(Outcome.UNCONFIRMED if stage is Stage.ENDED else Outcome.UNFINISHED, detail)
 
     async def restore(self) -> None:
-        """Restore what the verdict depends on from the checkpoint that the replica has loaded, if there is one."""
-        await self._replica.queue.run(self._validator.set_baseline)
-        if saved := self._replica.state.extra.get(QUORUM_KEY):
-            self._quorum = self._members.quorum = Quorum.from_state_dict(saved)
-        self._sync.final_model.load_state_dict(self._replica.state.extra.get(FINAL_MODEL_KEY, {}))
-        self._success = self._replica.state.extra.get(SUCCESS_KEY, "")
-        if self._success and self._is_at_end:
-            await self._replica.queue.run(lambda _: self._replica.finalize())
-            await self._replica.queue.run(lambda _: self._replica.record_success())
-        elif self._is_at_end:
-            await self._sync.final_model.look_up()
-        await self.recognize_final_model(is_restored=True)
+        """Restore the quorum and a success from the checkpoint that the replica has loaded, if there is one."""
+        replica = self._replica
+        if saved := replica.state.extra.get(QUORUM_KEY):
+            self._members.quorum = Quorum.from_state_dict(saved)
+        if replica.stage is not Stage.ENDED or self._awaits_rollback:
+            return
+        if success := replica.state.extra.get(SUCCESS_KEY):
+            self._verdict = Verdict(Outcome.ONE_MODEL, success)
+            await replica.queue.run(lambda _: replica.conclude(Stage.FINAL))
+        else:
+            await self._members.find_last_records()
+            await self.recognize_final_model()
 
     def observe_members(self) -> None:
-        """Update the quorum from the member list."""
-        self._members.quorum = self._members.quorum.without(lambda _, summary: self._is_superseded(summary))
-        if not (self.is_confirmed or self._has_ended_run):
-            self._quorum = self._members.quorum
+        """Forget the votes that belong to an earlier end of the run."""
+        self._members.quorum = self._voters
 
-    async def recognize_final_model(self, is_restored: bool = False) -> None:
-        """Make the weights final if they are those of a finished run that the quorum has already confirmed."""
-        replica = self._replica
-        if self._is_at_end:
-            await replica.queue.run(lambda _: replica.measure_fingerprint())
-            if replica.summary.fingerprint and self._judge().is_one_model:
-                await replica.queue.run(lambda _: replica.finalize())
-                await self._check_model(is_restored)
-                await self.declare_success()
+    async def recognize_final_model(self) -> None:
+        """Give the verdict at once if the run has already ended on this peer's model."""
+        if Stage.ENDED <= self._replica.stage < Stage.FINAL and self._finishers:
+            await self._conclude_if_agreed()
 
-    async def declare_success(self) -> None:
-        """Succeed if the final model is confirmed and checked, unless the public node knows of an earlier one."""
-        replica = self._replica
-        checked = self._checked
-
-        def is_due() -> bool:
-            own = replica.summary
-            return own.is_final and own.fingerprint == checked and not (own.has_succeeded or self._defect)
-
-        if is_due() and not self._awaits_rollback and self._judge().is_one_model:
-            await self._sync.final_model.look_up()
-            if is_due() and (verdict := self._judge()).is_one_model:
-                self._success = verdict.detail
-                await replica.queue.run(lambda _: replica.record_success() if is_due() else None)
+    async def reconsider(self) -> None:
+        """Succeed if a peer that has given up, but still serves its model, has come to agree with the others."""
+        if self._replica.stage is Stage.UNCONFIRMED:
+            await self._conclude_if_agreed()
+            if self.verdict.outcome is Outcome.ONE_MODEL:
+                logger.info("%s", self._verdict.detail)
 
     async def run(self) -> None:
-        """Run the final averaging, and log the verdict.
+        """Run the final averaging, log the verdict, and stay for the peers that still need this one.
 
-        Returns early, without final weights, if the run is amended, the weights are replaced or become non-finite, or
-        a partner resumes training before the model is confirmed.
+        Returns early, without a verdict, if the run is amended, or if the weights are replaced or become non-finite.
         """
         replica = self._replica
         self.progress = ""
         self._reported_s = runtime.monotonic() - REPORT_S + 2 * MAX_INTERVAL_S  # The first report comes early.
         with activity(lambda: f"final averaging: {self.progress or 'measuring the model'}"):
-            if not replica.status.is_final:
+            if replica.stage < Stage.UNCONFIRMED:
                 await self._average()
-            if replica.status.is_final:
-                await self._collect_votes()
-        verdict = self.verdict
-        if replica.status.is_final and (self._quorum.known or self._quorum.absent or not verdict.is_one_model):
-            logger.log(logging.INFO if verdict.is_one_model else logging.WARNING, "%s", verdict.detail)
-
-    async def _check_model(self, is_restored: bool = False) -> None:
-        """Check the quality of the final model, unless that has been done."""
-
-        def is_due() -> bool:
-            return self._replica.status.is_final and self._replica.summary.fingerprint != self._checked
-
-        def check(cancelled: Callable[[], bool]) -> None:
-            if is_due():
-                self._defect = self._final_check.find_defect(cancelled, is_restored)
-                self._checked = None if cancelled() else self._replica.summary.fingerprint
-
-        if is_due():
-            await self._replica.queue.run(check)
+            await self._wait_for_others()
+        if replica.stage is Stage.UNCONFIRMED:
+            logger.warning("%s", self.verdict.detail)
+        elif replica.stage is Stage.FINAL and (self._voters.known or self._voters.absent):
+            logger.info("%s", self.verdict.detail)
 
     async def _average(self) -> None:
-        """Let the averager work until the peers agree or the deadline has passed, and then make the weights final."""
+        """Let the averager work until the peers agree or the deadline has passed, and then give the verdict."""
         replica = self._replica
-        validator = self._validator
         revision = replica.status.revision
-
-        def is_current() -> bool:
-            status = replica.status
-            return status.is_done and status.revision == revision and status.weights != "missing"
-
-        def finalize(cancelled: Callable[[], bool]) -> None:
-            if is_current() and replica.check_finite():
-                if before is not None:
-                    validator.restore_if_better(before, cancelled)
-                replica.finalize()
-
         await self._members.refresh(voters=True)
+        await self._members.find_last_records()
         if await self._members.refresh_amendment():  # This also tells the others of this peer's amendment.
             return
-        self._checked = None
-        before = None
         if self._find_online():
             self._announce()
-            before = await replica.queue.run(validator.remember_model)
-        elif not has_agreed(self._quorum, replica.summary, replica.status.origin):
+        elif self._voters.known and not self._finishers:
             waiting_s = ABSENCE_S if self._absence_s else self._patience_s
             logger.info("the other peers are offline; waiting up to %s for them", duration(waiting_s))
         self._averager.trust.forgive(replica.status.step)
-        began_s = progress_s = runtime.monotonic()
+        progress_s = runtime.monotonic()
         convergence = Convergence()
-        first_round = replica.status.round
-        while is_current():
+        while self._is_averaging(revision):
             self._averager.matchmaker.retry_partners()
             await replica.queue.run(lambda _: replica.measure_fingerprint())
             await self._compare_records()
-            max_round = first_round + replica.limits.max_rounds(runtime.monotonic() - began_s)
             partners = self._find_partners()
-            if self._record_progress(partners, max_round):
+            if self._record_progress(partners):
                 progress_s = runtime.monotonic()
-                await self._follow_round(partners, max_round)
-            if has_agreed(self._quorum, replica.summary, replica.status.origin) and not self._awaits_rollback:
-                break
+                await self._follow_round(partners)
             if self._record_distance(convergence, partners):
                 progress_s = runtime.monotonic()
-            if (left_s := progress_s + self._patience_s + self._absence_s - runtime.monotonic()) <= 0:
-                break
-            self._report(self._describe(convergence, partners, left_s))
-            await asyncio.sleep(self._interval_s)
-        # Other peers count a final model as a vote, so it must not be taken back for an amendment that they know of.
-        if not await self._members.refresh_amendment():
-            await replica.queue.run(finalize)
+            left_s = progress_s + self._patience_s + self._absence_s - runtime.monotonic()
+            is_overdue = left_s <= 0 and not self._sync.is_busy
+            if is_overdue or self._has_agreed:
+                # A final model binds the others, so it must not be taken back for an amendment that they know of.
+                if await self._members.refresh_amendment():
+                    return
+                await self._conclude(revision, is_overdue)
+            if self._is_averaging(revision):
+                self._report(self._describe(convergence, partners, max(0.0, left_s)))
+                await asyncio.sleep(self._interval_s)
 
-    async def _collect_votes(self) -> None:
-        """Stay until the peers that are online hold this model too, or have stopped making progress toward it."""
+    async def _conclude_if_agreed(self) -> None:
+        replica = self._replica
+        await replica.queue.run(lambda _: replica.measure_fingerprint())
+        if self._has_agreed:
+            await self._conclude(replica.status.revision, is_overdue=False)
+
+    async def _conclude(self, revision: int, is_overdue: bool) -> None:
+        """Check the model and give the verdict, unless a late delta or a download has changed the weights."""
+        replica = self._replica
+
+        def is_current() -> bool:
+            return replica.revision == revision and Stage.TRAINING < replica.stage < Stage.FINAL
+
+        def conclude(cancelled: Callable[[], bool]) -> None:
+            if not (is_current() and replica.check_finite()):
+                return
+            replica.measure_fingerprint()
+            if is_overdue or self._has_agreed:
+                defect = self._find_defect(cancelled)
+                if replica.weights_status != "missing" and not cancelled():
+                    self._verdict = self._judge(defect)
+                    replica.conclude(Stage.FINAL if self._verdict.outcome is Outcome.ONE_MODEL else Stage.UNCONFIRMED)
+
+        await self._members.find_last_records()  # The public node may know of a model that has become final first.
+        await replica.queue.run(conclude)
+
+    def _find_defect(self, cancelled: Callable[[], bool]) -> str:
+        """Return what is wrong with the present model, or an empty string. Each model is checked only once."""
+        fingerprint = self._replica.summary.fingerprint
+        checked, defect = self._defect
+        if fingerprint != checked:
+            defect = self._final_check.find_defect(cancelled)
+            self._defect = None if cancelled() else fingerprint, defect
+        return defect
+
+    def _judge(self, defect: str) -> Verdict:
+        if self._awaits_rollback:
+            return AWAITS_ROLLBACK
+        if defect:
+            return Verdict(Outcome.DEGRADED, f"the final model is degraded: {defect}")
+        replica = self._replica
+        finishers = self._finishers
+        if replica.is_auxiliary and not finishers:
+            return Verdict(Outcome.UNCONFIRMED, "no member has confirmed a final model yet")
+        names = self._members.amendment.access.invited
+        return judge(self._voters, finishers, replica.summary, replica.status.origin, names)
+
+    async def _wait_for_others(self) -> None:
+        """Publish the verdict, and stay while other peers download the model or may be about to."""
         replica = self._replica
         active_s = runtime.monotonic()
         limit_s = active_s + MIN_SERVING_S + 8 * size_of(replica.state.model_tensors) / SERVING_BITS_PER_S
-        while replica.status.is_final:
+        while replica.stage >= Stage.UNCONFIRMED:
             await self._compare_records()
-            await self._check_model()
-            await self.declare_success()
-            training = [each for each in self._find_partners() if not each.summary.is_done]
-            if not self.is_confirmed and self._record_progress(training, MAX_ROUND):
-                await replica.queue.run(lambda _: replica.reopen())  # A partner has returned just too late.
-                return
             now_s = runtime.monotonic()
             readers = len(set(self._server.readers))
             if readers or self._sync.is_busy:
                 active_s = min(now_s, limit_s)
-            # A peer measures its model before it votes, and its record takes time to arrive.
-            voting_s = max(self._waiting_s, 2 * self._members.record_age_s) + self._interval_s
-            left_s = active_s + voting_s + self._absence_s - now_s
+            # A peer measures its model before it decides, and its record takes time to arrive.
+            left_s = active_s + max(self._waiting_s, 2 * self._members.record_age_s) + self._interval_s - now_s
             if not (readers or self._has_pending_peers()) or left_s <= 0:
                 return
             if readers:
                 self._report(f"sending the final model to {counted(readers, 'peer')} (press Ctrl-C to leave now)")
-            elif self._sync.is_busy:
-                self._report("downloading the model of the other peers")
             else:
                 self._report(f"waiting up to {duration(left_s)} for the other peers to confirm the model")
             await asyncio.sleep(self._interval_s)
@@ -290,41 +265,28 @@ class Ending:
         await self._members.publish(status.round, status.shard, self._averager.claims)
         await self._members.refresh(voters=True)
 
-    async def _follow_round(self, partners: list[Member], max_round: int) -> None:
-        """Keep the round of a peer that is done close to that of the others, so that exchanges continue.
+    async def _follow_round(self, partners: list[Member]) -> None:
+        """Keep the round of a peer that takes no more steps close to that of the others, so that exchanges continue.
 
         It follows them to the very end. Otherwise, it would train on from a confirmed model if it were started again.
         A peer that has spent the budget follows only those that still train, because its work has yet to reach them.
         """
         replica = self._replica
-        training = [each.round for each in partners if not each.summary.is_done]
-        round = min(median_low(training) if training else median_high(each.round for each in partners), max_round)
-        if not replica.status.has_run_ended or (training and round > replica.status.round):
+        training = [each.round for each in partners if each.summary.stage is Stage.TRAINING]
+        round = median_low(training) if training else median_high(each.round for each in partners)
+        if replica.stage is Stage.FOLLOWING or (training and round > replica.status.round):
             await replica.queue.run(lambda _: replica.follow_round(round))
             status = replica.status
             position = f"round {status.round} of {status.expected_rounds}"
             log_progress("round", f"{position}: waiting for the other peers to finish")
 
-    def _judge(self) -> Verdict:
-        if self._has_ended_run:
-            return Verdict(Outcome.ONE_MODEL, self._success)
-        names = self._members.amendment.access.invited
-        own = self._replica.summary
-        origin = self._replica.status.origin
-        if finishers := self._sync.final_model.find_finishers(own, origin):
-            return judge_latecomer(finishers, own, origin, names)
-        return judge(self._quorum, own, origin, names)
-
     def _state_dict(self) -> dict[str, Any]:
-        return {
-            QUORUM_KEY: self._quorum.state_dict(),
-            FINAL_MODEL_KEY: self._sync.final_model.state_dict(),
-            SUCCESS_KEY: self._success if self._has_ended_run else "",
-        }
+        success = self._verdict.detail if self._members.is_finisher(self._replica.summary) else ""
+        return {QUORUM_KEY: self._voters.state_dict(), SUCCESS_KEY: success}
 
     def _describe(self, convergence: Convergence, partners: list[Member], left_s: float) -> str:
         """Return what the final averaging is waiting for, given the time until its deadline."""
-        if training := [each for each in partners if not each.summary.is_done]:
+        if training := [each for each in partners if each.summary.stage is Stage.TRAINING]:
             round = min(each.round for each in training)
             return f"waiting for {counted(len(training), 'peer')} to finish training; the last is at round {round}"
         if not (partners and TARGET_DISTANCE < convergence.distance < math.inf):
@@ -340,7 +302,7 @@ class Ending:
             log_progress("final averaging", f"final averaging: {progress}")
 
     def _announce(self) -> None:
-        if self._replica.status.has_run_ended:
+        if self._replica.stage is Stage.ENDED:
             logger.info("all rounds are done; running the final averaging")
         elif not self._replica.is_auxiliary:
             logger.info(
@@ -372,21 +334,33 @@ class Ending:
     @property
     def _absence_s(self) -> float:
         """The time by which a deadline is extended, so that the members that are missing are forgotten before it."""
-        return 2 * ABSENCE_S if self._quorum.select(Presence.MISSING) and not self.is_confirmed else 0.0
+        return 2 * ABSENCE_S if self._voters.select(Presence.MISSING) and not self._finishers else 0.0
 
     @property
     def _interval_s(self) -> float:
         return min(max(self._replica.status.round_s / 4, MIN_INTERVAL_S), MAX_INTERVAL_S)
 
     @property
-    def _is_at_end(self) -> bool:
-        status = self._replica.status
-        return status.has_run_ended and status.weights == "trained" and not self._awaits_rollback
+    def _voters(self) -> Quorum:
+        return self._members.find_voters(self._replica.summary)
 
     @property
-    def _has_ended_run(self) -> bool:
-        """Whether this peer's success binds those who have missed it, so that it cannot be taken back."""
-        return self._is_at_end and self._replica.summary.has_succeeded and not self._replica.is_auxiliary
+    def _finishers(self) -> dict[str, StateSummary]:
+        return self._members.find_finishers(self._replica.summary, self._replica.status.origin)
+
+    @property
+    def _has_agreed(self) -> bool:
+        """Whether further averaging is pointless. An auxiliary peer only follows the decision of the members."""
+        replica = self._replica
+        finishers = self._finishers
+        if self._awaits_rollback or (replica.is_auxiliary and not finishers):
+            return False
+        return has_agreed(self._voters, finishers, replica.summary, replica.status.origin)
+
+    def _is_averaging(self, revision: int) -> bool:
+        status = self._replica.status
+        is_current = status.revision == revision and status.weights != "missing"
+        return is_current and status.stage in (Stage.FOLLOWING, Stage.ENDED)
 
     @property
     def _awaits_rollback(self) -> bool:
@@ -402,9 +376,9 @@ class Ending:
         online = [each for each in near if is_fresh(each, self._members.now())]
         return [each for each in online if not self._members.is_auxiliary(each.peer_id)]
 
-    def _record_progress(self, partners: list[Member], max_round: int) -> bool:
+    def _record_progress(self, partners: list[Member]) -> bool:
         """Return whether a partner has appeared or completed a round. Each round counts once, which bounds the wait."""
-        rounds = {(each.peer_id, self._replica.status.generation): min(each.round, max_round) for each in partners}
+        rounds = {(each.peer_id, self._replica.status.generation): each.round for each in partners}
         advanced = {key: round for key, round in rounds.items() if round > self._reached.get(key, -1)}
         self._reached |= advanced
         return bool(advanced)
@@ -417,7 +391,7 @@ class Ending:
         return distance < math.inf and convergence.add(distance, runtime.monotonic())
 
     def _has_pending_peers(self) -> bool:
-        """Return whether another peer has yet to end on this model, or the verdict awaits a silent one."""
+        """Return whether another peer may still need this one's model."""
         # A peer has no record while it catches up, and may need the final weights after measuring its first download.
         since_s = runtime.monotonic() - self._waiting_s
         callers = {name for name, at_s in self._server.last_served_s.items() if at_s > since_s}
@@ -426,18 +400,6 @@ class Ending:
         own = self._replica.summary
         origin = self._replica.status.origin
         others = [each.summary for each in self._find_online()]
-        if not all(each.is_final and own.has_same_model(each, origin) for each in others):
-            return True
-        return bool(self._quorum.select(Presence.SILENT, Presence.MISSING)) and not self.is_confirmed
-
-    def _is_superseded(self, other: StateSummary) -> bool:
-        """Return whether a member's final model is that of an earlier end, so that the member has left this run."""
-        amendment = self._members.amendment
-        if not other.is_final:
-            return False
-        if other.generation < amendment.generation:
-            return True
-        if self._replica.run.has_ended(amendment, other.round, other.tokens):
-            return False
-        own = self._replica.status  # The run has been extended, or the member's loop has ended early.
-        return not own.is_done or own.round > other.round + self._replica.limits.max_lag
+        if own.stage is Stage.UNCONFIRMED:
+            return any(each.stage < Stage.UNCONFIRMED for each in others)
+        return not all(each.stage >= Stage.UNCONFIRMED and own.has_same_model(each, origin) for each in others)

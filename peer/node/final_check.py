@@ -26,14 +26,9 @@ class FinalCheck:
         self._checkpoints = checkpoints
         self._home = home
 
-    def find_defect(self, cancelled: Callable[[], bool], is_restored: bool) -> str:
-        """Return what is wrong with the model and what to use instead, or an empty string.
-
-        Args:
-            cancelled: See `Validator.measure`.
-            is_restored: Whether the model comes from a checkpoint, which may already hold its validation loss.
-        """
-        if not (is_restored and self._validation) and self._validator.validate(cancelled=cancelled):
+    def find_defect(self, cancelled: Callable[[], bool]) -> str:
+        """Return what is wrong with the model and what to use instead, or an empty string."""
+        if self._validator.validate(cancelled=cancelled):
             self._checkpoints.keep_if_best(self._replica.state, force=True)
         advice = f"Choose an earlier checkpoint from: peer status --checkpoints{self._home.option}"
         defect = self._validator.observe_end(cancelled)

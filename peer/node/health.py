@@ -14,8 +14,9 @@ from peer.net.addresses import location_of
 from peer.net.base import describe_overload
 from peer.net.dht_time import clock_warning
 from peer.net.records.liveness import is_fresh
-from peer.net.records.summary import check_partner
+from peer.net.records.summary import Stage, check_partner
 from peer.node.components import Components
+from peer.node.verdict import Outcome
 from peer.system import runtime
 from peer.system.event_log import EventLog
 from peer.system.units import counted, duration
@@ -113,9 +114,7 @@ class HealthMonitor:
                 served_bytes=components.state_server.served_bytes,
                 auxiliaries=0 if phase is Phase.STARTING else len(self._members.auxiliaries),
                 final_averaging=components.ending.progress if phase is Phase.FINISHING else "",
-                is_one_model=phase is Phase.SERVING
-                and components.ending.is_confirmed
-                and components.ending.verdict.is_one_model,
+                is_one_model=phase is Phase.SERVING and components.ending.verdict.outcome is Outcome.ONE_MODEL,
             )
         if activity != self._logged:
             self._events.write(activity)
@@ -140,7 +139,7 @@ class HealthMonitor:
         averager = components.averager
         status = components.replica.status
         online = sum(is_fresh(each, self._members.now()) for each in self._members.live)
-        is_expected = online and components.replica.run.exchange.per_round and not status.is_final
+        is_expected = online and components.replica.run.exchange.per_round and status.stage < Stage.UNCONFIRMED
         is_idle = is_expected and averager.counts.exchanges == self._exchanges
         self._exchanges = averager.counts.exchanges
         # A long first step or evaluation holds up the exchanges, which is no problem unless it counts as a stall.

@@ -133,6 +133,7 @@ class Node:
         self._loop_thread = runtime.current().thread_id()
         self._attaching = threading.Lock()
         self._is_closing = False
+        self._is_awaited = False  # The script waits in `finish` for the model.
         self._connected: Future[None] = Future()
         self._stopped: Future[None] = Future()
         self._main = asyncio.create_task(self._run())
@@ -170,7 +171,7 @@ class Node:
             if self.config.invitation_only:
                 await self._check_invitation_only()
             how = await self._join()
-            if self._parts.ending.verdict.is_one_model and not self.config.serve:
+            if self._parts.replica.stage is Stage.FINAL and not self.config.serve:
                 return True
             self._announce_start(how)
             while not await self._take_part():
@@ -199,6 +200,7 @@ class Node:
             await self._observe_start()
             is_resumed = await self._parts.replacer.resume(self.config.checkpoint)
             self._parts.absence.restore()
+            await replica.queue.run(self._parts.validator.set_baseline)
             await self._parts.ending.restore()
             self.members.listeners += [self._parts.ending.observe_members, self._changed.notify]
             await self.members.refresh()
@@ -212,7 +214,7 @@ class Node:
         await self._observe_start()  # This peer may not have had the initial weights.
         if self.config.rounds:
             self._last_round = replica.status.round + self.config.rounds
-        if has_caught_up and replica.status.is_final:
+        if has_caught_up and replica.stage is Stage.FINAL:
             await self._save()
         if has_caught_up or is_resumed:
             return "caught-up" if has_caught_up else "resumed"
@@ -232,7 +234,7 @@ class Node:
         await self._parts.replacer.follow_rollback(self.members.amendment.rollback)
         if replica.status.weights == "missing":
             await sync.download_initial_weights()
-        elif self._parts.ending.is_confirmed:
+        elif self._has_final_model:
             return False
         else:
             # A download can take many minutes, and the alarm must not wait for it.
@@ -249,12 +251,7 @@ class Node:
         """Be a member of the swarm until the peer has finished or has to pause, and return whether it has finished."""
         parts = self._parts
         membership = self.members.run(self._find_position, lambda: parts.averager.claims)
-        services = (
-            parts.averager.run(),
-            parts.state_server.run(),
-            parts.offline_alarm.run(),
-            parts.sync.final_model.run(),
-        )
+        services = (parts.averager.run(), parts.state_server.run(), parts.offline_alarm.run())
         try:
             async with background(membership, *services, self._follow_swarm()):
                 try:
@@ -273,13 +270,12 @@ class Node:
             await self._train()
             if replica.status.weights == "missing" or self._is_behind:
                 return False
-            if not replica.status.is_done:  # The peer was asked to train only some of the rounds.
+            if replica.stage is Stage.TRAINING:  # The peer was asked to train only some of the rounds.
                 return True
             await self._finish()
-            has_caller = replica.status.has_loop_ended and not replica.is_auxiliary  # which waits for the model
-            if replica.status.is_final and self.config.serve and not has_caller:
+            if replica.stage >= Stage.UNCONFIRMED and self.config.serve and not self._is_awaited:
                 await self._serve()
-            if replica.status.is_final:
+            if replica.stage >= Stage.UNCONFIRMED:
                 return True
 
     async def _train(self) -> None:
@@ -299,7 +295,6 @@ class Node:
                 await self._wait_for_absent_peers(wait, is_over)
                 continue
             self._enter(Phase.TRAINING)
-            replica.queue.send("start", partial(replica.clock.record_start, self.members.now()))
             replica.queue.send("turn", partial(replica.release, self._last_round))
             try:
                 while not (is_over() or absence.check()):  # Steps spend the share without a notification.
@@ -313,11 +308,9 @@ class Node:
         self._enter(Phase.FINISHING)
         parts.sync.retry_donors()
         await parts.ending.run()
-        was_final = parts.replica.status.is_final
         await self.members.refresh_amendment()
         self._apply_amendment()
-        if parts.replica.status.is_final and not was_final:  # A final model has been downloaded, but not checked yet.
-            await parts.ending.run()
+        await parts.replica.queue.run(lambda _: None)  # The replica has then received the amendment.
 
     async def _serve(self) -> None:
         """Serve the final model until the run is extended or rolled back."""
@@ -325,7 +318,7 @@ class Node:
         logger.info("the run has finished; serving its model to other peers (press Ctrl-C to stop)")
         await self._save()
         with activity(""):
-            await self._changed.wait_for(lambda: not self._parts.replica.status.is_final)
+            await self._changed.wait_for(lambda: self._parts.replica.stage < Stage.UNCONFIRMED)
 
     async def _leave(self) -> None:
         await asyncio.gather(self._save(), self._withdraw())
@@ -335,7 +328,7 @@ class Node:
         members = self.members
         own = self._parts.replica.summary
         await members.withdraw(own)
-        if own.weights != "trained" or own.is_final or self._is_behind:
+        if own.weights != "trained" or own.stage >= Stage.UNCONFIRMED or self._is_behind:
             return
         with suppress(TimeoutError, PeerError):  # The others may have left at the same time.
             await asyncio.wait_for(members.refresh(), LAST_LOOKUP_S)
@@ -494,18 +487,14 @@ class Node:
             is_responsive = queue.is_idle or queue.turns != turns
             if is_responsive:
                 await parts.replacer.follow_rollback(self.members.amendment.rollback)
-            await parts.sync.check_rejections()
-            # An auxiliary peer outlives the members whose loops have ended early.
-            keeps_run = parts.replica.is_auxiliary and not parts.replica.status.has_run_ended
-            if keeps_run or not parts.ending.is_confirmed:
-                min_stage = Stage.TRAINING if is_responsive else Stage.DONE
+            if not self._has_final_model:
+                min_stage = Stage.TRAINING if is_responsive else Stage.FOLLOWING
                 if await parts.sync.poll(min_stage, can_wait=is_responsive and self._can_stop_training):
                     self._stop_to_catch_up()
             if parts.replica.status.revision != revision:
-                queue.send("start", partial(parts.replica.clock.record_start, self.members.now()))
                 parts.averager.matchmaker.retry_partners()
                 await parts.ending.recognize_final_model()
-            await parts.ending.declare_success()  # Votes also arrive while this peer is serving.
+            await parts.ending.reconsider()
 
     async def _check_start(self) -> None:
         """Make sure that the signed start allows the progress of the organizer's peer, and of those just ahead."""
@@ -600,6 +589,7 @@ class Node:
             self._check_thread()
             if timeout_s is not None:
                 self._call_soon(partial(self._loop.call_later, timeout_s, self.stopping.set))
+            self._is_awaited = True
             self.components.replica.end_loop()
             self.wait_for_turn()
 
@@ -688,6 +678,14 @@ class Node:
         return self.components
 
     @property
+    def _has_final_model(self) -> bool:
+        """Whether no other model can replace this peer's. An auxiliary peer outlives loops that have ended early."""
+        replica = self._parts.replica
+        if replica.is_auxiliary:
+            return self.members.is_finisher(replica.summary)
+        return replica.stage is Stage.FINAL and replica.status.generation >= self.members.amendment.generation
+
+    @property
     def _round(self) -> int:
         return 0 if self.components is None else self.components.replica.status.round
 
@@ -744,7 +742,9 @@ class Node:
 
     def _count_missing_peers(self) -> int:
         status = self._parts.replica.status
-        has_begun = status.tokens or status.is_done or any(each.summary.tokens for each in self.members.live)
+        has_begun = (
+            status.tokens or status.stage > Stage.TRAINING or any(each.summary.tokens for each in self.members.live)
+        )
         if has_begun or self._parts.replica.is_auxiliary:
             return 0
         return max(0, (self.config.peers or self.run.peers or 1) - 1 - self.members.count)
@@ -867,15 +867,15 @@ class Node:
     def _describe_end(self, is_finished: bool) -> Stop:
         verdict = self.verdict
         if self._start is None:
-            if verdict.is_one_model:
+            if verdict.outcome is Outcome.ONE_MODEL:
                 detail = f"all {self._round} rounds were already completed"
                 return Stop(self._round, "finished", detail, self._is_saved, verdict.outcome.value)
             return Stop(self._round, "signal", "stopped before training began", self._is_saved, verdict.outcome.value)
         status = self._parts.replica.status
-        if status.is_done and not status.is_final:
+        if status.stage in (Stage.FOLLOWING, Stage.ENDED):
             logger.warning("%s", verdict.detail)
         detail = f"at round {status.round}" + (f" of {status.expected_rounds}" if status.expected_rounds else "")
         if not self._is_saved:
             detail += f", which could not be saved; {self._parts.checkpoints.fallback}"
-        reason = "finished" if is_finished or status.is_final else "signal"
+        reason = "finished" if is_finished or status.stage >= Stage.UNCONFIRMED else "signal"
         return Stop(status.round, reason, detail, self._is_saved, verdict.outcome.value)

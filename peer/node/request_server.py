@@ -114,8 +114,6 @@ class RequestServer:
             await components.averager.answer_offer(stream, message.offer)
         elif message.HasField("summary_request"):
             await components.state_server.serve_summary(stream)
-        elif message.HasField("witness_request"):
-            await components.state_server.serve_witness(stream, message.witness_request)
         elif message.HasField("state_request"):
             await components.state_server.serve(stream, message.state_request)
         else:

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from peer.errors import ConfigError
+from peer.net.records.summary import Stage
 from peer.node.node import Node
 from peer.replica.buffer_checks import ConstantBuffers
 from peer.replica.buffer_roles import BufferRoles
@@ -192,7 +193,7 @@ class Stepper:
         validator.record_training_loss(stats.loss)
         is_save_due = checkpoints.is_due
         is_measured = False
-        if (validator.is_due or (is_save_due and checkpoints.has_skipped_best)) and not replica.clock.has_run_ended:
+        if (validator.is_due or (is_save_due and checkpoints.has_skipped_best)) and replica.stage < Stage.ENDED:
             is_measured = validator.validate(stats.loss, lambda: self._node.is_leaving)
         if is_save_due and replica.weights_status == "trained":
             checkpoints.save_in_background(replica.capture(), is_measured)

@@ -1,8 +1,8 @@
 """Decides whether a peer has ended on the model of its swarm.
 
-Each member votes with the fingerprint of its final weights, which no longer change. A model is confirmed if a majority
-of the peer's quorum holds it, and the peer is not cut off (see `peer.membership.quorum`). If the run has ended in
-the peer's absence, only the model on which it has ended is confirmed (see `peer.membership.final_model`).
+Each member votes with the fingerprint of its weights. The run ends on the first model that a majority of a peer's
+quorum holds, provided that this peer is not cut off (see `peer.membership.quorum`). After that, a peer succeeds only
+with that model (see `peer.membership.final_model`).
 """
 
 from __future__ import annotations
@@ -48,54 +48,54 @@ class Verdict:
     outcome: Outcome
     detail: str
 
-    @property
-    def is_one_model(self) -> bool:
-        """Whether this peer's model is confirmed to be that of the swarm."""
-        return self.outcome is Outcome.ONE_MODEL
 
+def has_agreed(quorum: Quorum, finishers: Mapping[str, StateSummary], own: StateSummary, origin: Projection) -> bool:
+    """Return whether further averaging is pointless. See `judge` for the arguments.
 
-def has_agreed(quorum: Quorum, own: StateSummary, origin: Projection) -> bool:
-    """Return whether further averaging is pointless, so that this peer can make its weights final.
-
-    A majority must be close to this peer. Either it includes all peers that are online, or one of its members has
-    already given up on the others. Frozen tensors are ignored, because averaging does not change them.
+    This peer must be close to the final model if there is one. Otherwise, it must be close to a majority that includes
+    all peers that are online. Frozen tensors are ignored, because averaging does not change them.
     """
-
-    def is_close(other: StateSummary) -> bool:
-        return own.distance(other, origin) <= (MAX_DISTANCE if other.is_final else TARGET_DISTANCE)
-
-    close = quorum.find_holders(is_close)
+    if finishers:
+        return any(own.distance(each, origin) <= MAX_DISTANCE for each in finishers.values())
+    close = quorum.find_holders(lambda each: own.distance(each, origin) <= TARGET_DISTANCE)
     is_unanimous = close.issuperset(quorum.select(Presence.ONLINE))
-    has_given_up = any(quorum.known[name].summary.is_final for name in close)
-    return quorum.count(close).is_majority and not quorum.is_cut_off and (is_unanimous or has_given_up)
+    return is_unanimous and quorum.count(close).is_majority and not quorum.is_cut_off
 
 
-def judge(quorum: Quorum, own: StateSummary, origin: Projection, names: Mapping[str, str]) -> Verdict:
+def judge(
+    quorum: Quorum,
+    finishers: Mapping[str, StateSummary],
+    own: StateSummary,
+    origin: Projection,
+    names: Mapping[str, str],
+) -> Verdict:
     """Return the verdict on this peer's model.
 
     Args:
         quorum: The other members.
-        own: This peer's state, with the fingerprint of its final weights.
+        finishers: The holders of the model on which the run has already ended, if it has.
+        own: This peer's state, with the fingerprint of its weights.
         origin: The projection of the initial weights.
         names: The names of the invited members, keyed by peer id.
     """
-    if quorum.is_cut_off:
+    voters = {name: each.summary for name, each in quorum.known.items()}
+    same = quorum.find_holders(lambda each: own.has_same_model(each, origin))
+    if finishers:
+        if not any(own.has_same_model(each, origin) for each in finishers.values()):
+            return Verdict(Outcome.UNCONFIRMED, _explain_other_end(own, finishers, origin, names))
+    elif quorum.is_cut_off:
         detail = (
             f"this peer has lost contact with {_name(quorum.select(Presence.SILENT), names)} and with the node of the "
             "join link, so others may have ended on another model. Check this machine's connection, ask the organizer "
             "to start that node, and run the same command again"
         )
         return Verdict(Outcome.UNCONFIRMED, detail)
-    voters = {name: each.summary for name, each in quorum.known.items()}
-    same = quorum.find_holders(lambda each: each.is_final and own.has_same_model(each, origin))
-    vote = quorum.count(same)
-    if not vote.is_majority:
+    elif not (vote := quorum.count(same)).is_majority:
         why = _explain(own, {name: each for name, each in voters.items() if name not in same}, origin, names)
         return Verdict(Outcome.UNCONFIRMED, f"the peers did not end on one model: {vote.reason}; {why}")
     detail = "no other peer has finished together with this one"
-    if same:
-        apart = max(own.distance(voters[name], origin) for name in same)
-        detail = f"the peers ended on one model (their weights differ by {apart:.2%} of the distance trained)"
+    if distances := [own.distance(each, origin) for each in (*map(voters.__getitem__, same), *finishers.values())]:
+        detail = f"the peers ended on one model (their weights differ by {max(distances):.2%} of the distance trained)"
     if others := quorum.find_holders(lambda each: not own.has_same_model(each, origin)):
         detail += f", except for {_name(others, names)}"
     if absent := [*quorum.select(Presence.MISSING), *quorum.absent]:
@@ -103,19 +103,25 @@ def judge(quorum: Quorum, own: StateSummary, origin: Projection, names: Mapping[
     return Verdict(Outcome.ONE_MODEL, detail)
 
 
-def judge_latecomer(
-    finishers: Mapping[str, StateSummary], own: StateSummary, origin: Projection, names: Mapping[str, str]
-) -> Verdict:
-    """Return the verdict on the model of a peer in whose absence `finishers` have succeeded. See `judge`."""
-    who = _name(finishers, names)
-    if any(own.has_same_model(each, origin) for each in finishers.values()):
-        return Verdict(Outcome.ONE_MODEL, f"the peers ended on one model, that of {who}")
-    detail = (
-        f"{who} already finished this run on another model. To get it, ask one of them to start their peer with "
-        "--serve (in Python, serve=True), and then run the same command again. If that model is lost or worse, this "
-        "peer's can still be exported, and an organizer can extend the run or block those peers"
+def _explain_other_end(
+    own: StateSummary, finishers: Mapping[str, StateSummary], origin: Projection, names: Mapping[str, str]
+) -> str:
+    """Return why this peer does not have the model on which the run has ended, and what the user can do."""
+    final = next(iter(finishers.values()))
+    if own.distance(final, origin) <= MAX_DISTANCE:  # Only the frozen tensors differ.
+        return f"the peers did not end on one model: {_explain(own, finishers, origin, names)}"
+    problem = f"{_name(finishers, names)} already finished this run on another model"
+    if own.has_clearly_more_work(final):
+        return (
+            f"{problem}, with a count of {final.tokens:,}. This peer keeps its own, which has {own.tokens:,}, and can "
+            "export it. To make it the final model, the organizer can extend the run while this peer is online: peer "
+            f"run amend --rounds {max(own.round, final.round) + 1}"
+        )
+    return (
+        f"{problem}. To get it, ask one of them to start their peer with --serve (in Python, serve=True), and then run "
+        "the same command again. If that model is lost or worse, this peer's can still be exported, and an organizer "
+        "can extend the run, or block those peers and roll it back"
     )
-    return Verdict(Outcome.UNCONFIRMED, detail)
 
 
 def _explain(
@@ -123,7 +129,7 @@ def _explain(
 ) -> str:
     """Return why the given voters do not confirm this peer's model, and what the user can do."""
     assert own.fingerprint is not None
-    final = {name: each.fingerprint for name, each in others.items() if each.is_final and each.fingerprint}
+    final = {name: each.fingerprint for name, each in others.items() if each.fingerprint}
     if frozen := [name for name, each in final.items() if own.fingerprint.frozen_distance(each) > MAX_FROZEN_DISTANCE]:
         return (
             f"the frozen parameters or buffers of {_name(frozen, names)} differ from this peer's. Load the same "

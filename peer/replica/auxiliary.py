@@ -7,9 +7,8 @@ If a peer with such a large work weight stood still, every exchange with it woul
 auxiliary peer therefore takes outer steps with a momentum of 1: it continues any steady movement of the weights by
 itself, and deltas only have to correct the direction. The swarm's mean then moves as fast as it does without it.
 
-An auxiliary peer also stores the model while the members are offline. It cannot measure a loss, so it would not notice
-if a member that is alone with it damaged the model. Before it follows a single member, it therefore saves its model as
-a `Fallback`. From then on, it accepts only as many rounds as that member can have completed in the elapsed time.
+An auxiliary peer also stores the model while the members are offline. It cannot measure a loss, so it gives up that
+model if the members that return have measured it as worse (see `peer.statesync.replacement`).
 """
 
 from __future__ import annotations
@@ -17,20 +16,18 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from statistics import fmean, median_low
-from typing import NamedTuple
 
 import torch
 
 from peer.net.records.fingerprint import Projection
 from peer.net.records.member import Claims, Member
-from peer.net.records.summary import StateSummary
-from peer.net.records.token_count import MIN_ROUNDS, MIN_WORK_WEIGHT, bound_weight
+from peer.net.records.summary import Stage
+from peer.net.records.token_count import MIN_WORK_WEIGHT, bound_weight
 from peer.replica.outer_rule import OUTER_STEPS_PER_LAG
 from peer.replica.outer_step import local_update_norm, outer_step
 from peer.replica.replica import Replica, RoundStats, WeightDelta
 from peer.replica.state import State, copy_tensors
 from peer.run.definition import Run
-from peer.system import runtime
 
 WEIGHT_RATIO, MIN_SHARE = 4.0, 1 / 4
 """An auxiliary peer's work weight is this multiple of the largest member's, or this fraction of the total if more.
@@ -67,24 +64,6 @@ With a shorter lag, the momentum would change faster than deltas can correct it,
 
 LAGS_PER_SWEEP = 4
 """The round advances by at most this multiple of `max_lag` + 1 for each sweep of deltas that has been applied."""
-
-FALLBACK_KEY = "peer.fallback"
-"""Key of the fallback in `State.extra`."""
-
-
-class Fallback(NamedTuple):
-    """Describes the model that an auxiliary peer had before it began to follow a single member.
-
-    The weights of that model are saved as the checkpoint "replaced".
-
-    Attributes:
-        source: The id of that member.
-        time_s: Unix time at which members last averaged with that model, or 0 if that is unknown.
-    """
-
-    source: str
-    round: int
-    time_s: float
 
 
 def auxiliary_weight(total: float, largest: float, sweeps: float = math.inf) -> float:
@@ -129,8 +108,6 @@ class AuxiliaryReplica(Replica):
         self._applied_sweeps = 0.0  # since the last state was loaded
         # The round may advance while this balance is positive. Applied deltas raise it, and each round costs 1.
         self._earned_rounds = 0.0
-        # Unix time at which members last averaged with this model.
-        self._followed_s = 0.0
         self._size = sum(each.numel() for each in state.weights.values())
         super().__init__(run, state, torch.optim.Optimizer(state.weights.values(), {}))
         self.discard_weights()
@@ -168,48 +145,7 @@ class AuxiliaryReplica(Replica):
             self._work_weight = bound_weight(min(weight, max(weights) * (self._applied_sweeps - WARMUP_SWEEPS)))
             self._max_partner_weight = max(weights)
 
-    @property
-    def fallback(self) -> Fallback | None:
-        """The model to return to, or None if the present model does not depend on a single member."""
-        saved = self.state.extra.get(FALLBACK_KEY)
-        return Fallback(saved[0], saved[1], saved[-1]) if saved else None  # 0.7.0 also saved a count.
-
-    def back_up(self, sole_source: str | None = None) -> None:
-        """Back up the weights, and make them the fallback if `sole_source` is given. See `Replica.back_up`.
-
-        Nothing is saved if there already is a fallback for the same member, because it would be replaced by weights
-        that this member has influenced.
-        """
-        fallback = self._fallback_for(sole_source) if sole_source else None
-        if fallback is None or fallback != self.fallback:
-            super().back_up()
-            self.state.extra[FALLBACK_KEY] = list(fallback or ())
-
-    def rely_on(self, member: str) -> None:
-        """Record that one member is about to average with this peer, and that no other is there to check the result."""
-        self._followed_s = runtime.time()
-        self.back_up(member)
-
-    def drop_fallback(self) -> None:
-        """Forget the fallback, because several members now use the model, or because the backup cannot be loaded."""
-        self.state.extra.pop(FALLBACK_KEY, None)
-
-    def allows_claim(self, member: str, claim: StateSummary) -> bool:
-        """Return whether one member may have reached the claimed round while this peer has seen nobody else."""
-        return claim.round <= self._max_round(self._fallback_for(member), claim.tokens)
-
-    def _fallback_for(self, member: str) -> Fallback:
-        if (fallback := self.fallback) is not None and fallback.source == member:
-            return fallback
-        return Fallback(member, self.state.round, self._followed_s)
-
-    def _max_round(self, fallback: Fallback, tokens: int) -> int:
-        """Return the highest round that one member can have reached since the fallback, given its count `tokens`."""
-        # In a run with a token budget, up to `MIN_ROUNDS` rounds end early because their share of it has been spent.
-        shortened = int(MIN_ROUNDS * min(1.0, tokens / (self.clock.budget or math.inf)))
-        return fallback.round + shortened + self.limits.max_rounds(runtime.time() - fallback.time_s)
-
-    def follow_progress(self, round: int, is_done: bool) -> None:
+    def follow_progress(self, round: int, stage: Stage) -> None:
         """Adopt the members' round, and whether their training loops have ended.
 
         The round advances only while deltas arrive (see `LAGS_PER_SWEEP`), so that this peer does not announce a recent
@@ -217,19 +153,15 @@ class AuxiliaryReplica(Replica):
         """
         clock = self.clock
         before = self.status
-        if not before.has_run_ended:
+        if clock.stage < Stage.ENDED:
             if self._earned_rounds > 0:
-                round = min(round, clock.rounds)
-                if (fallback := self.fallback) is not None:
-                    round = min(round, self._max_round(fallback, self.state.tokens))
-                clock.follow(round)
+                clock.follow(min(round, clock.rounds))
                 self._earned_rounds -= clock.round - before.round
-                self._followed_s = runtime.time()
-            clock.has_loop_ended = is_done
+            clock.set_following(stage > Stage.TRAINING)
             self.has_new_round |= clock.round > before.round
-        if before.is_done and not clock.is_done:
+        if clock.stage is Stage.TRAINING < before.stage:
             self.reopen()
-        elif (before.round, before.is_done) != (clock.round, clock.is_done):
+        elif (before.round, before.stage) != (clock.round, self.stage):
             self._notify()
 
     def add_delta(self, delta: WeightDelta, factor: float) -> None:
@@ -262,7 +194,7 @@ class AuxiliaryReplica(Replica):
         self._has_new_delta = False
         # The momentum only serves to keep this peer from slowing the members down. It is turned off (a gain of 1) once
         # they are done, and while this peer's work weight is too small to affect them.
-        is_following = self.clock.is_done or self._work_weight == MIN_WORK_WEIGHT
+        is_following = self.stage > Stage.TRAINING or self._work_weight == MIN_WORK_WEIGHT
         outer_step(self.state, 1.0 if is_following else math.inf, min(1.0, rate), self._scratch)
 
     def observe_mixing(self, sweep_s: float, divergence: float | None) -> None:

@@ -17,8 +17,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from peer.net.records.fingerprint import MAX_VALUE, SIZE, Projection
-from peer.replica.buffer_roles import may_differ
+from peer.net.records.fingerprint import MAX_VALUE, SIZE, Fingerprint, Projection
+from peer.replica.buffer_roles import is_statistic, may_differ
 from peer.replica.state import State
 
 WIDTH = 4093
@@ -28,6 +28,19 @@ It is prime, so that the elements of one column of a matrix are spread over the 
 """
 
 CHUNK = SIZE * WIDTH
+
+
+def measure_fingerprint(state: State, frozen: Projection | None = None) -> Fingerprint:
+    """Return the fingerprint of a state. `frozen` is the result of `project_frozen`, if it is already known."""
+    statistics = {name: each for name, each in state.weights.items() if is_statistic(name)}
+    return Fingerprint(
+        project_parameters(state.weights), frozen or project_frozen(state), project_normalized(statistics)
+    )
+
+
+def project_frozen(state: State) -> Projection:
+    """Return the projection of the tensors that must be equal on all peers, but are not averaged."""
+    return project_normalized(find_frozen(state), state.unshared_folds.values())
 
 
 def find_frozen(state: State) -> dict[str, Tensor]:
@@ -40,13 +53,14 @@ def find_frozen(state: State) -> dict[str, Tensor]:
     return {name: each for name, each in tensors.items() if is_readable(each) and not may_differ(name)}
 
 
-def project_weights(tensors: Mapping[str, Tensor]) -> Projection:
-    """Return a projection that preserves the L2 distance between two sets of tensors."""
-    return _project(sum((_fold(name, tensor)[0] for name, tensor in tensors.items()), np.zeros(WIDTH)))
+def project_parameters(weights: Mapping[str, Tensor]) -> Projection:
+    """Return a projection that preserves the L2 distance between two sets of weights, without the averaged buffers."""
+    folds = (_fold(name, tensor)[0] for name, tensor in weights.items() if not is_statistic(name))
+    return _project(sum(folds, np.zeros(WIDTH)))
 
 
-def project_frozen(tensors: Mapping[str, Tensor], folds: Iterable[Tensor] = ()) -> Projection:
-    """Return a projection of the frozen tensors. Each is normalized, so that a large one does not hide a small one.
+def project_normalized(tensors: Mapping[str, Tensor], folds: Iterable[Tensor] = ()) -> Projection:
+    """Return a projection of some tensors. Each is normalized, so that a large one does not hide a small one.
 
     `folds` are the results of `fold_frozen` for further tensors.
     """
@@ -55,7 +69,7 @@ def project_frozen(tensors: Mapping[str, Tensor], folds: Iterable[Tensor] = ()) 
 
 
 def fold_frozen(name: str, tensor: Tensor) -> NDArray[np.float64]:
-    """Return the contribution of one tensor to `project_frozen`, with shape (`WIDTH`,)."""
+    """Return the contribution of one tensor to `project_normalized`, with shape (`WIDTH`,)."""
     folded, norm = _fold(name, tensor)
     if norm:
         folded /= norm

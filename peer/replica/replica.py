@@ -23,12 +23,12 @@ from peer.errors import OutOfMemory
 from peer.net.records.fingerprint import Fingerprint, Projection
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
-from peer.net.records.summary import StateSummary, WeightsStatus
+from peer.net.records.summary import Stage, StateSummary, WeightsStatus
 from peer.net.records.token_count import MAX_TOKENS, bound_speeds
 from peer.net.records.validation import Validation
 from peer.net.records.work_counter import WorkCounter
 from peer.replica.bases import Bases
-from peer.replica.fingerprinting import find_frozen, project_frozen, project_weights
+from peer.replica.fingerprinting import measure_fingerprint, project_frozen, project_parameters
 from peer.replica.outer_rule import (
     MAX_SPEED_RATIO,
     OUTER_STEPS_PER_LAG,
@@ -129,7 +129,6 @@ class Replica:
         step_hooks: Functions that are called after each inner step, while its gradients are available.
         state_hooks: Functions whose results are added to `State.extra` in checkpoints.
         load_hooks: Functions that are called after another state has been loaded.
-        backup_hooks: Functions that are called with a state that is about to be given up.
         listeners: Functions that are called whenever the status has changed other than by a step.
         weights_status: See `ReplicaStatus.weights`.
         revision: See `ReplicaStatus.revision`.
@@ -162,20 +161,19 @@ class Replica:
         self.step_hooks: list[Callable[[], None]] = []
         self.load_hooks: list[Callable[[], None]] = []
         self.state_hooks: list[Callable[[], dict[str, Any]]] = []
-        self.backup_hooks: list[Callable[[State], None]] = []
         self.listeners: list[Callable[[], None]] = []
         self.limits = self.clock.limits
         self.queue = StepQueue(self.lock)
-        state.origin = project_weights(state.weights)
+        state.origin = project_parameters(state.weights)
         state.anchor = {name: self._place("anchor", name, each.detach()) for name, each in state.weights.items()}
         self._scratch = Scratch(state.weights)
         self.bases = Bases(state.weights, run.exchange_rank)
         self.weights_status: WeightsStatus = "initial" if run.init_hash in ("", state.init_hash) else "missing"
         self.revision = 0
         self._last_allowed_round = 0
-        self._is_final = False
-        self._has_succeeded = False
+        self._last_stage: Stage | None = None  # the result of the final averaging
         self._fingerprint: Fingerprint | None = None
+        self._is_fingerprint_current = False
         self._rejected: tuple[str, ...] = ()
         self.sweep_s = math.inf
         self.useful_sweep_s = 0.0
@@ -220,9 +218,7 @@ class Replica:
             round_s=clock.round_s,
             busy_s=min(self._busy_s, clock.step_s),
             is_stalled=clock.is_stalled and not self._is_waiting,
-            has_run_ended=clock.has_run_ended,
-            has_loop_ended=clock.has_loop_ended,
-            is_final=self._is_final,
+            stage=self.stage,
         )
 
     def _notify(self) -> None:
@@ -230,6 +226,11 @@ class Replica:
             listener()
 
     # ------------------------------------------------------------------ beginning and end of training
+
+    @property
+    def stage(self) -> Stage:
+        """How far this replica has come in the run."""
+        return self._last_stage or self.clock.stage
 
     @property
     def may_step(self) -> bool:
@@ -254,7 +255,7 @@ class Replica:
     def amend(self, amendment: Amendment) -> None:
         """Apply the organizer's changes. After an extension or a rollback, the weights are no longer final."""
         self.clock.amendment = amendment
-        if not self.clock.is_done or amendment.generation > self.state.generation:
+        if self.clock.stage is Stage.TRAINING or amendment.generation > self.state.generation:
             self.reopen()
         else:
             self._notify()
@@ -272,7 +273,7 @@ class Replica:
                 "schedule, so the model may be poorly trained; loop until opt.finished, and set the length with "
                 "Run(rounds=...) or Run(tokens=..., unit='steps')"
             )
-        clock.has_loop_ended = True
+        clock.set_following()
         self._notify()
 
     def follow_round(self, round: int) -> None:
@@ -287,31 +288,26 @@ class Replica:
 
     @profiled("fingerprint")
     def measure_fingerprint(self) -> None:
-        """Add the current fingerprint to `summary`, if the replica is done. Frozen tensors are measured only once."""
-        if self.clock.is_done and not self._is_final:
-            self._fingerprint = Fingerprint(project_weights(self.state.weights), self._project_frozen())
+        """Bring the fingerprint in `summary` up to date, unless the replica still takes steps."""
+        if self.stage > Stage.TRAINING and not self._is_fingerprint_current:
+            self._fingerprint = measure_fingerprint(self.state, self._project_frozen())
+            self._is_fingerprint_current = True
 
     def _project_frozen(self) -> Projection:
-        if self._fingerprint:
-            return self._fingerprint.frozen
-        return project_frozen(find_frozen(self.state), self.state.unshared_folds.values())
+        return self._fingerprint.frozen if self._fingerprint else project_frozen(self.state)
 
-    def finalize(self) -> None:
-        """Make the weights of a replica that is done final, so that it ignores further deltas."""
-        self.measure_fingerprint()
-        self._is_final = self.clock.is_done
-        self._notify()
-
-    def record_success(self) -> None:
-        """Set `StateSummary.has_succeeded` for as long as the weights are final."""
-        self._has_succeeded = self._is_final
-        self._notify()
+    def conclude(self, stage: Stage) -> None:
+        """Record the result of the final averaging, which is `Stage.FINAL` or `Stage.UNCONFIRMED`."""
+        if self.stage > Stage.TRAINING:
+            self.measure_fingerprint()
+            self._last_stage = stage
+            self._notify()
 
     def reopen(self) -> None:
-        """Let the weights change again, and forget their fingerprint."""
-        self._is_final = False
-        self._has_succeeded = False
+        """Forget the result of the final averaging, and the fingerprint."""
+        self._last_stage = None
         self._fingerprint = None
+        self._is_fingerprint_current = False
         self._notify()
 
     # ------------------------------------------------------------------ training
@@ -501,6 +497,7 @@ class Replica:
     @torch.no_grad()
     def add_delta(self, delta: WeightDelta, factor: float) -> None:
         """Add `delta`, scaled by `factor`, to the weights."""
+        self._is_fingerprint_current = False
         weights = self.state.weights
         floors = [(each, each / 4) for name, each in weights.items() if name.endswith("running_var")]
         try:
@@ -536,11 +533,8 @@ class Replica:
             tokens=state.tokens,
             init_hash=state.init_hash[:16],
             work_weight=self.work_weight,
-            is_done=self.clock.is_done,
-            is_final=self._is_final,
-            has_succeeded=self._has_succeeded,
+            stage=self.stage,
             fingerprint=self._fingerprint,
-            start_s=state.start_s,
             rejected=self._rejected,
             recent_tokens=min(max(0, state.tokens - state.settled_tokens), MAX_TOKENS),
         )
@@ -552,7 +546,9 @@ class Replica:
     @property
     def work_weight(self) -> float:
         """The weight of this peer when models are averaged, which follows from its recent work per second."""
-        if self.clock.is_done and not self.clock.step_s:  # The peer has been restarted for the final averaging.
+        if (
+            self.stage > Stage.TRAINING and not self.clock.step_s
+        ):  # The peer has been restarted for the final averaging.
             return self.cap_weight(self.state.extra.get(WEIGHT_KEY, 0.0))
         return self.run.exchange.work_weight(self.outer.speed_scale * self.clock.recent_work_per_s, self.max_speed)
 
@@ -603,7 +599,7 @@ class Replica:
         stats = self._last_round
         speed = stats.tokens / stats.seconds if stats and stats.seconds else None
         loss = stats.loss if stats and 0 <= stats.loss < math.inf else None
-        is_idle = self.clock.is_stalled or self.clock.is_done or self._is_waiting
+        is_idle = self.clock.is_stalled or self.stage > Stage.TRAINING or self._is_waiting
         return Claims(
             loss,
             0.0 if is_idle else speed,
@@ -695,7 +691,7 @@ class Replica:
 
     def capture(self) -> State:
         """Return the complete state for a checkpoint, without copying tensors."""
-        extra = self.state.extra | ({WEIGHT_KEY: self.work_weight} if self.clock.has_run_ended else {})
+        extra = self.state.extra | ({WEIGHT_KEY: self.work_weight} if self.clock.stage is Stage.ENDED else {})
         extra[OPTIMIZER_KEY] = type(self._unwrapped_optimizer).__name__
         for hook in self.state_hooks:
             extra |= hook()
@@ -761,16 +757,6 @@ class Replica:
         """The inner optimizer itself. The wrappers for offloading and sharding hold it as ``optimizer``."""
         return getattr(self.optimizer, "optimizer", self.optimizer)
 
-    def back_up(self, sole_source: str | None = None) -> None:
-        """Pass the state to the `backup_hooks` before its weights are replaced, unless they are untrained or missing.
-
-        `sole_source` is the id of the member that supplies the new weights, if no other member has them. Only an
-        auxiliary peer uses it.
-        """
-        if self.weights_status == "trained":
-            for hook in self.backup_hooks:
-                hook(self.state)
-
     def catch_up(self, state: State) -> None:
         """Copy another training state, preserving this peer's own totals and its position in the dataset."""
         own = self.state
@@ -792,12 +778,6 @@ class Replica:
         self._recent_counts.clear()
         self.revision += 1
         self.reopen()
-
-    def restore_weights(self, weights: Tensors, counter: WorkCounter) -> None:
-        """Return to an earlier copy of the weights, which also becomes the anchor, and to its count."""
-        self.state.counter = counter
-        copy_tensors(self.state.weights, weights)
-        copy_tensors(self.state.anchor, weights)
 
     def offload(self) -> None:
         """Move the anchor to the CPU."""

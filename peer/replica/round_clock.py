@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 from statistics import fmean, median_low
 
+from peer.net.records.summary import Stage
 from peer.net.records.token_count import MIN_ROUNDS
 from peer.replica.state import State
 from peer.run.amendment import Amendment
@@ -42,7 +43,6 @@ class RoundClock:
         step_s: Median duration of the recent steps in seconds, or 0 before the first step.
         others_per_s: Combined throughput that the other peers report, in `Run.unit` per second. It is used only to
             predict the end of the run.
-        has_loop_ended: Whether the training loop has announced that it takes no more steps.
         is_scheduled: Whether the learning rate depends on the progress of the run.
     """
 
@@ -52,8 +52,8 @@ class RoundClock:
         self.amendment = Amendment()
         self.others_per_s = self.step_s = 0.0
         self.step_work = 0
-        self.has_loop_ended = False
         self.is_scheduled = run.schedule.kind != "constant"
+        self._takes_steps = True
         self._run = run
         self._state = state
         self._recent_s: list[float] = []
@@ -78,9 +78,9 @@ class RoundClock:
             self._spare_rounds -= (self._due_s - self.now()) / self._run.round_seconds
             self._due_s = self.now()
 
-    def record_start(self, now_s: float) -> None:
-        """Set `State.start_s` from the present Unix time, unless the model has one."""
-        self._state.start_s = self._state.start_s or now_s - self.round * (self._run.round_seconds or 0.0)
+    def set_following(self, is_following: bool = True) -> None:
+        """Record whether the training loop has announced that it takes no more steps."""
+        self._takes_steps = not is_following
 
     def begin_round(self, keep_deadline: bool = False) -> None:
         """Reset the step count and the timer. If `keep_deadline` is set, the round's deadline is not changed."""
@@ -198,10 +198,6 @@ class RoundClock:
         """The token budget after amendments, or None if the run has no token budget."""
         return self.amendment.budget(self._run.tokens)
 
-    def progress_at(self, round: int, tokens: int) -> float:
-        """Return the fraction of the run that is complete at a round and a token count."""
-        return max(round / self.amendment.last_round(self._run.rounds), tokens / (self.budget or math.inf))
-
     @property
     def mean_step_work(self) -> float:
         """Mean amount of data in the recent steps, in `Run.unit`, or 0 before the first step."""
@@ -215,7 +211,7 @@ class RoundClock:
     @property
     def recent_work_per_s(self) -> float:
         """Work done in the previous and the current round divided by their duration, in `Run.unit` per second."""
-        current_s = 0.0 if self.has_run_ended else self.elapsed_s
+        current_s = 0.0 if self.stage is Stage.ENDED else self.elapsed_s
         return (self._last_round_work + self.work) / max(self._last_round_s + current_s, 1e-6)
 
     @property
@@ -251,7 +247,7 @@ class RoundClock:
     def fraction(self) -> float:
         """Fraction of the current round that has been completed (or of the final averaging, if the run is over)."""
         run, spent = self._run, 0.0
-        if self.has_run_ended:
+        if self.stage is Stage.ENDED:
             return min(1.0, self.elapsed_s / min(self.round_s, run.round_seconds or math.inf)) if self.round_s else 1.0
         if budget := self.budget:
             of_remainder = (self._state.tokens - self._began_tokens) / max(1, budget - self._began_tokens)
@@ -270,17 +266,17 @@ class RoundClock:
     @property
     def round_is_over(self) -> bool:
         """Whether the current round has ended. Every round has at least one inner step."""
-        return self.steps > 0 and self.fraction >= 1.0 - 1e-9 and not self.has_run_ended
+        return self.steps > 0 and self.fraction >= 1.0 - 1e-9 and self.stage < Stage.ENDED
 
     @property
-    def has_run_ended(self) -> bool:
-        """Whether the run has ended. A token budget ends it only once the round that has exhausted it is complete."""
-        return self._run.has_ended(self.amendment, self.round, self._began_tokens)
+    def stage(self) -> Stage:
+        """The stage that the progress implies, which is at most `Stage.ENDED`.
 
-    @property
-    def is_done(self) -> bool:
-        """Whether this peer takes no more steps, because the run or its training loop has ended."""
-        return self.has_run_ended or self.has_loop_ended
+        A token budget ends the run only once the round that has exhausted it is complete.
+        """
+        if self._run.has_ended(self.amendment, self.round, self._began_tokens):
+            return Stage.ENDED
+        return Stage.TRAINING if self._takes_steps else Stage.FOLLOWING
 
     @property
     def is_speed_known(self) -> bool:
@@ -290,12 +286,12 @@ class RoundClock:
     @property
     def is_stalled(self) -> bool:
         """Whether the next step is overdue, for example because the training loop is evaluating or waiting for data."""
-        return 0 < 2 * self.step_s < self.now() - self._stepped_s - STALL_S and not self.is_done
+        return 0 < 2 * self.step_s < self.now() - self._stepped_s - STALL_S and self.stage is Stage.TRAINING
 
     @property
     def completed(self) -> float:
         """The completed fraction of the run, by rounds or by work, whichever is higher."""
-        if self.has_run_ended:
+        if self.stage is Stage.ENDED:
             return 1.0
         by_work = self._state.tokens / self.budget if self.budget else 0.0
         return min(1.0, max(by_work, (self.round + self.fraction) / self.rounds))

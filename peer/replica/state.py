@@ -19,7 +19,7 @@ from peer.replica.buffer_roles import BufferRoles, add_roles, describe_other_rol
 Tensors = dict[str, Tensor]
 """Mapping from parameter names to tensors, in the order in which the model defines them."""
 
-SCALARS = ("round", "step", "work", "settled_tokens", "shard", "init_hash", "generation", "origin", "start_s")
+SCALARS = ("round", "step", "work", "settled_tokens", "shard", "init_hash", "generation", "origin")
 """Names of the fields of `State` that are stored as JSON."""
 
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")
@@ -62,10 +62,8 @@ class State:
         generation: Identifier of the latest rollback that was applied to this state, or 0 if there was none.
         counter: The work of each peer in these weights.
         settled_tokens: The part of `tokens` that has had time to reach all peers that average with this one.
-        origin: Projection of the initial weights (see `peer.net.records.fingerprint`), from which the distance
+        origin: Projection of the initial parameters (see `peer.net.records.fingerprint`), from which the distance
             trained is measured.
-        start_s: Unix time at which the training of this model began, or 0 if it has not. After a rollback, it is the
-            time at which it would have begun without any interruption. It bounds what other peers can claim.
         unshared: The frozen parameters that every peer loads itself. They are neither saved nor sent.
         unshared_signs: `sample_signs` of `unshared`, which a joiner compares with those of its donor.
         unshared_folds: `fold_frozen` of the unshared parameters that are too large for this process to hold.
@@ -87,7 +85,6 @@ class State:
     counter: WorkCounter = field(default_factory=WorkCounter)
     settled_tokens: int = 0
     origin: Sequence[float] = ()
-    start_s: float = 0.0
     unshared: Tensors = field(default_factory=dict)
     unshared_signs: Mapping[str, int] = field(default_factory=dict)
     unshared_folds: Tensors = field(default_factory=dict)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from peer.net.records.fingerprint import Projection
-from peer.net.records.summary import WeightsStatus
+from peer.net.records.summary import Stage, WeightsStatus
 
 
 class ReplicaStatus(NamedTuple):
@@ -16,9 +16,6 @@ class ReplicaStatus(NamedTuple):
         revision: A counter that increases whenever the state is replaced or moved to another round. A delta or a
             command that was prepared for an earlier revision is outdated.
         busy_s: Duration of a step without the idle time that `peer.replica.step_throttling` adds.
-        has_run_ended: Whether the replica has completed the run.
-        has_loop_ended: Whether the training loop has announced that it takes no more steps.
-        is_final: Whether the final averaging is over, so that the weights no longer change.
     """
 
     weights: WeightsStatus
@@ -35,15 +32,8 @@ class ReplicaStatus(NamedTuple):
     round_s: float
     busy_s: float
     is_stalled: bool
-    has_run_ended: bool
-    has_loop_ended: bool
-    is_final: bool
-
-    @property
-    def is_done(self) -> bool:
-        """Whether the replica takes no more steps, because the run or its training loop has ended."""
-        return self.has_run_ended or self.has_loop_ended
+    stage: Stage
 
     def can_train(self, last_round: int) -> bool:
         """Return whether there are steps to take before `last_round` is complete, and weights to take them with."""
-        return not self.is_done and self.round < last_round and self.weights != "missing"
+        return self.stage is Stage.TRAINING and self.round < last_round and self.weights != "missing"

@@ -10,7 +10,7 @@ from dataclasses import asdict
 from numbers import Real
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 import torch
@@ -18,10 +18,10 @@ from torch import Tensor, nn
 
 from peer.errors import Cancelled, ConfigError, OutOfMemory
 from peer.events import Alarm, Evaluation, Event
-from peer.net.records.validation import TOLERANCE, Validation, with_margin
-from peer.net.records.work_counter import WorkCounter
+from peer.net.records.summary import Stage
+from peer.net.records.validation import Validation
 from peer.replica.loss_monitor import TrainingMonitor, ValidationMonitor
-from peer.replica.state import Tensors, can_overwrite, copy_tensors, is_out_of_memory
+from peer.replica.state import can_overwrite, copy_tensors, is_out_of_memory
 from peer.replica.temporary_copy import temporary_copy
 from peer.system.profiling import profiled
 from peer.system.progress import activity
@@ -53,14 +53,6 @@ _ADVICE = {
 }
 
 logger = logging.getLogger(__name__)
-
-
-class MeasuredModel(NamedTuple):
-    """A copy of the trained weights, the work in them, and their validation loss."""
-
-    weights: Tensors
-    counter: WorkCounter
-    validation: Validation
 
 
 class ModelObserver(Protocol):
@@ -204,41 +196,6 @@ class Validator:
         self.record(validation, training_loss)
         return not self.is_advisory
 
-    def remember_model(self, cancelled: Callable[[], bool] = bool) -> MeasuredModel | None:
-        """Measure and copy the model before the final averaging, for use with `restore_if_better`.
-
-        Returns None if that fails, or if the loss cannot tell which of two models is better because the validation set
-        is missing or advisory, or because the peers have different data.
-        """
-        if self.replica.run.exchange.non_iid or self.is_advisory or not self.dataset:
-            return None
-        try:
-            if (validation := self.measure(cancelled)) is not None:
-                state = self.replica.state
-                return MeasuredModel(temporary_copy(state.weights, self.folder), state.counter, validation)
-        except OutOfMemory as error:
-            logger.warning("the result of the final averaging will not be checked: %s", error)
-        except Cancelled:
-            pass
-        return None
-
-    def restore_if_better(self, before: MeasuredModel, cancelled: Callable[[], bool] = bool) -> None:
-        """Restore the weights from before the final averaging if it has raised the loss.
-
-        No gradients are computed during the final averaging, so a harmful partner cannot be recognized any earlier.
-        """
-        with suppress(OutOfMemory):
-            after = self.measure(cancelled)
-            if after is None or after.loss <= with_margin(before.validation.loss, TOLERANCE):
-                return
-            self.replica.restore_weights(before.weights, before.counter)
-            logger.warning(
-                "the final averaging raised the validation loss from %.3f to %.3f, so this peer keeps its own weights, "
-                "which differ from those of the other peers; a partner may be dishonest",
-                before.validation.loss,
-                after.loss,
-            )
-
     def record(self, validation: Validation, training_loss: float = math.nan) -> None:
         """Log a measurement and store it in the training state, unless it is advisory."""
         if not self.is_advisory:
@@ -292,7 +249,7 @@ class Validator:
     def observe_start(self, cancelled: Callable[[], bool]) -> None:
         """Let the observer measure the present model, unless its weights are missing or final."""
         status = self.replica.status
-        if self.observer and status.weights != "missing" and not status.is_final:
+        if self.observer and status.weights != "missing" and status.stage < Stage.FINAL:
             with self._eval_mode():
                 self.observer.observe_start(None if status.weights == "initial" else status.round, cancelled)
 

@@ -18,7 +18,7 @@ FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 60.0
 def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Member]:
     """Return the reachable donors, sorted by round number in descending order.
 
-    A round above the median counts as the median, so a peer cannot attract all joining peers by overstating its round.
+    A round above the median counts as the median, so that a donor whose record is the newest does not get all joiners.
 
     Ties are broken by a hash of `own_id` and the donor's id, so that joining peers are distributed evenly among the
     donors. A donor is penalized by `max_lag` rounds if its upload rate is less than half of the median rate. The same
@@ -39,7 +39,7 @@ def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Me
 
 
 class Backoff:
-    """Delays repeated downloads of one model, so that a false summary or a failing donor cannot cause many of them.
+    """Delays repeated downloads of one model, so that a worse model or a failing donor cannot cause many of them.
 
     Attributes:
         next_s: The monotonic time before which the peer does not search for a donor during training.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -16,17 +16,16 @@ from peer.events import Skip, StateDownload
 from peer.membership.member_list import MemberList
 from peer.net.base import cancel_tasks
 from peer.net.records.member import Member
+from peer.net.records.summary import CLEAR_MARGIN, Stage
 from peer.replica.replica import Replica
 from peer.replica.state import State
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import Download
 from peer.statesync.state_file import StateFile, file_bytes
-from peer.statesync.witnesses import Witnesses
 from peer.system import files, runtime
 from peer.system.event_log import EventLog
 from peer.system.home import Home
 from peer.system.progress import log_progress
-from peer.system.tasks import background
 from peer.system.units import counted, duration, rate, size
 
 MAX_CONCURRENT = 3
@@ -44,14 +43,10 @@ MAX_DOUBLINGS = 4
 MAX_GAP_LAGS = 4
 """A donor's stored blocks are discarded once the swarm is this many times `max_lag` rounds past the newest of them."""
 
-CHECK_S = 5.0
-"""Interval at which new blocks are checked against the witnesses, which keep training in the meantime."""
-
 MAX_MISMATCHES = 8
 PROGRESS_S = 2.0
 
 _INVALID_STATE = ("malformed", "non-finite", "init-hash", "oversized", "shapes")
-_OUTLIER = ProtocolError("outlier", "its weights differ from those of the other peers")
 
 logger = logging.getLogger(__name__)
 
@@ -62,14 +57,12 @@ class Candidate(NamedTuple):
     Attributes:
         donor: The donor whose round and identity the state carries.
         sources: Peer ids of all donors whose blocks the state contains.
-        is_confirmed: See `Witnesses.is_confirmed`.
         seconds: Duration of the download.
     """
 
     state: State
     donor: Member
     sources: frozenset[str]
-    is_confirmed: bool
     seconds: float
 
 
@@ -80,8 +73,7 @@ class StateFetcher:
         reject: Function that is called with the id of a donor that has sent an invalid state.
 
     Attributes:
-        busy_donors: Number of donors that have failed but may succeed later, because they were busy or were
-            contradicted by the witnesses. The caller resets this number.
+        busy_donors: Number of donors that were busy. The caller resets this number.
         downloaded: Fraction of the state that is present, rounded down to 0.01, or None unless a download is running.
         mismatches: Maps the ids of recent donors to a description of how their models differ from the local model.
     """
@@ -114,25 +106,23 @@ class StateFetcher:
             if self._home.download.exists():
                 await asyncio.to_thread(self._home.download.unlink)
 
-    async def fetch(self, donors: Sequence[Member], holders: Sequence[Member], can_mix: bool) -> Candidate | None:
+    async def fetch(self, donors: Sequence[Member], can_mix: bool) -> Candidate | None:
         """Return a state from the donors, or None if all of them fail.
 
         Args:
             donors: The peers to download from, in order of preference.
-            holders: All peers that hold this model, against which the download is checked.
             can_mix: Whether the blocks of several donors may be combined.
 
         Raises:
             ConfigError: If the download cannot be stored.
         """
         remaining = list(donors)
-        witnesses = Witnesses(self._members, holders)
         began_s = runtime.monotonic()
         while remaining:
             layout = self._choose_layout(remaining[0])
             try:
-                if (found := await self._attempt(remaining, layout, witnesses, can_mix)) is not None:
-                    return Candidate(*found, witnesses.is_confirmed, runtime.monotonic() - began_s)
+                if (found := await self._attempt(remaining, layout, can_mix)) is not None:
+                    return Candidate(*found, runtime.monotonic() - began_s)
             except OSError as error:
                 self._file = None
                 advice = files.disk_error_advice(error, self._home.path, file_bytes(layout))
@@ -144,14 +134,14 @@ class StateFetcher:
     def _choose_layout(self, first: Member) -> BlockLayout:
         own = self._replica.state
         # No training follows that would remove the rounding errors from a finished model.
-        is_over = first.summary.is_final or self._run.has_ended(
+        is_over = first.summary.stage >= Stage.UNCONFIRMED or self._run.has_ended(
             self._members.amendment, first.round, first.summary.tokens
         )
         has_frozen = bool(own.fixed) and first.summary.init_hash == own.init_hash[:16]
         return BlockLayout.of(own, is_exact=is_over, skips_frozen=has_frozen)
 
-    async def _open(self, first: Member, layout: BlockLayout) -> StateFile:
-        """Return the partial download of a donor's model, without outdated blocks and those of blocked peers."""
+    async def _open(self, first: Member, layout: BlockLayout, unlike: Collection[str]) -> StateFile:
+        """Return the partial download of a donor's model, without outdated blocks and those of unusable donors."""
         model = f"{self._run.run_id} {first.summary.init_hash!a} {first.summary.generation}"
         file = self._file
         if file is None or (file.model, file.layout) != (model, layout):
@@ -159,30 +149,27 @@ class StateFetcher:
             file = self._file = await asyncio.to_thread(StateFile, self._home.download, layout, model)
         max_gap = MAX_GAP_LAGS * self._run.exchange.max_lag
         recent = {source.donor for source in file.sources.values() if abs(source.round - first.round) <= max_gap}
-        usable = {donor for donor in recent if self._members.check_access(donor) is None}
+        usable = {donor for donor in recent.difference(unlike) if self._members.check_access(donor) is None}
         await asyncio.to_thread(file.discard, file.find_blocks(lambda source: source.donor not in usable))
         return file
 
     # ------------------------------------------------------------------ downloading
 
     async def _attempt(
-        self, remaining: list[Member], layout: BlockLayout, witnesses: Witnesses, can_mix: bool
+        self, remaining: list[Member], layout: BlockLayout, can_mix: bool
     ) -> tuple[State, Member, frozenset[str]] | None:
         """Return the first fields of a `Candidate`, or remove at least one donor that has failed from `remaining`."""
         first = remaining[0]
         self._preferred_donor = first.peer_id
         began_s = runtime.monotonic()
-        file = await self._open(first, layout)
+        unlike = {each.peer_id for each in remaining if not _have_equal_counts(first, each)}
+        file = await self._open(first, layout, unlike)
         if file.sources and not file.is_complete:
             logger.info("continuing a download: %d of %d blocks are intact", len(file.sources), len(layout.blocks))
-        progress = partial(self._on_fragment, ProgressLog(layout.size_bytes), witnesses)
+        progress = partial(self._on_fragment, ProgressLog(layout.size_bytes))
         download = Download(self._members.network, self._run, file, progress, can_mix)
-        async with background(self._keep_checking(file, witnesses)):
-            is_complete = await self._complete(download, remaining, MAX_CONCURRENT if can_mix else 1)
-        await witnesses.check(file)
-        for outlier in [each for each in remaining if each.peer_id in witnesses.outliers]:
-            remaining.remove(outlier)
-            self._report_failure(outlier, _OUTLIER)
+        donors = [each for each in remaining if each.peer_id not in unlike]
+        is_complete = await self._complete(download, donors, remaining, MAX_CONCURRENT if can_mix else 1)
         donor = next((each for each in remaining if each.peer_id in download.headers), None)
         if not (is_complete and file.is_complete) or donor is None:
             return None
@@ -192,10 +179,9 @@ class StateFetcher:
         except ProtocolError as error:
             suspects = file.donors | {donor.peer_id}
             await self.delete()
-            # The witnesses do not check frozen parameters, so it is unknown which donor has sent the invalid data.
-            # Download again from one donor at a time to find out.
+            # It is unknown which donor has sent the invalid data. Download again from one at a time to find out.
             if len(suspects) > 1:
-                return await self._attempt(remaining, layout, witnesses, can_mix=False)
+                return await self._attempt(remaining, layout, can_mix=False)
             remaining.remove(donor)
             self._report_failure(donor, error)
             return None
@@ -203,14 +189,9 @@ class StateFetcher:
         self._events.write(StateDownload(donor.peer_id, state.round, download.received_bytes, took_s, len(file.donors)))
         return state, donor, frozenset(file.donors)
 
-    async def _keep_checking(self, file: StateFile, witnesses: Witnesses) -> None:
-        while True:
-            await asyncio.sleep(CHECK_S)
-            await witnesses.check(file)
-
-    async def _complete(self, download: Download, remaining: list[Member], count: int) -> bool:
+    async def _complete(self, download: Download, donors: list[Member], remaining: list[Member], count: int) -> bool:
         """Download from `count` donors at a time, and return whether the file has been completed."""
-        waiting = iter(list(remaining))
+        waiting = iter(donors)
         workers = [asyncio.create_task(self._try_donors(download, waiting, remaining)) for _ in range(count)]
         try:
             for worker in asyncio.as_completed(workers):
@@ -255,7 +236,7 @@ class StateFetcher:
 
     def _report_failure(self, donor: Member, error: ProtocolError | Unreachable) -> None:
         if isinstance(error, ProtocolError):
-            self.busy_donors += error.reason in ("busy", _OUTLIER.reason)
+            self.busy_donors += error.reason == "busy"
             if error.reason == "shapes":
                 self.mismatches[donor.peer_id] = error.detail
                 logger.warning("cannot train with peer %s: %s", donor.peer_id[:8], error.detail)
@@ -263,17 +244,21 @@ class StateFetcher:
                 self._reject(donor.peer_id)
         self._events.write(Skip(donor.peer_id, "failed", "state-sync", str(error)))
 
-    def _on_fragment(self, log: ProgressLog, witnesses: Witnesses, donor: Member, done_bytes: int) -> None:
-        """Log the progress, and stop a donor that has been contradicted, blocked or rolled back."""
+    def _on_fragment(self, log: ProgressLog, donor: Member, done_bytes: int) -> None:
+        """Log the progress, and stop a donor that has been blocked or rolled back."""
         log.update(donor, done_bytes)
         self.downloaded = (100 * done_bytes // log.size_bytes) / 100
-        if donor.peer_id in witnesses.outliers:
-            raise ProtocolError(_OUTLIER.reason, _OUTLIER.detail)
         if (refusal := self._members.check_access(donor.peer_id)) is not None:
             raise ProtocolError(refusal.reason, refusal.detail)
         order = self._members.amendment.rollback
         if order is not None and donor.summary.generation < order.generation:
             raise ProtocolError("rollback", "the organizer rolled the run back during the download")
+
+
+def _have_equal_counts(one: Member, other: Member) -> bool:
+    """Return whether the blocks of two donors may be combined. The result carries the counter of only one of them."""
+    fewer, more = sorted(each.summary.tokens for each in (one, other))
+    return more <= (1 + CLEAR_MARGIN) * fewer
 
 
 class ProgressLog:

@@ -10,7 +10,7 @@ from peer.events import Alarm, Event
 from peer.membership.member_list import MemberList
 from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Member
-from peer.net.records.summary import StateSummary
+from peer.net.records.summary import Stage, StateSummary
 from peer.replica.replica import Replica
 
 CHECK_S = 20.0
@@ -76,7 +76,7 @@ class OfflineModelAlarm:
     def _describe(self, holder: Member) -> str:
         access = self._members.amendment.access
         name = access.invited.get(holder.peer_id, f"peer {holder.peer_id[:8]}")
-        if holder.summary.is_final:
+        if holder.summary.stage is Stage.FINAL:
             return (
                 f"{name} has finished at round {holder.round} and is offline, so this peer's work is not part of the "
                 "final model. To get that model, ask them to come online with: peer join --serve"

@@ -5,7 +5,6 @@
 | The peer starts | `resume` | its latest checkpoint, or the one that the user has named |
 | Its weights have become non-finite | `recover` | the anchor, a checkpoint or a donor |
 | The organizer has rolled the run back | `follow_rollback` | the pinned checkpoint, in the organizer's home |
-| Members reject an auxiliary peer's model | `fall_back` | the checkpoint from before it relied on one member |
 | Other peers are ahead | `consider` | a download, if `peer.statesync.replacement` accepts it |
 """
 
@@ -13,32 +12,29 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 
-from torch import Tensor
-
 from peer.errors import ConfigError, OutOfMemory
 from peer.events import Alarm, Event, StateDecision
-from peer.net.records.liveness import LIFE_S
-from peer.net.records.summary import CLEAR_MARGIN
+from peer.net.records.summary import Stage
 from peer.net.records.validation import with_margin
-from peer.replica.auxiliary import AuxiliaryReplica, Fallback
-from peer.replica.buffer_roles import is_local, is_statistic
+from peer.replica.buffer_roles import is_local
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.checkpoints.checkpointer import Checkpointer
 from peer.replica.loss_monitor import ValidationMonitor
 from peer.replica.outer_step import reset_to_anchor
 from peer.replica.state import State, describe_mismatch, shapes_of
-from peer.replica.temporary_copy import temporary_copy
 from peer.replica.validator import Validator
 from peer.run.amendment import Rollback
-from peer.statesync.replacement import NOISE_MARGIN, Challenger, Decision, Losses, decide_replacement
-from peer.statesync.swarm_view import Group, RunTerms, SwarmView
+from peer.statesync.replacement import Challenger, Decision, Losses, decide_replacement
+from peer.statesync.swarm_view import Group, SwarmView
 from peer.system.home import Home
 from peer.system.units import duration
+
+NOISE_MARGIN = 0.02
+"""Relative rise in loss that is too small to be reported as the cost of a replacement."""
 
 logger = logging.getLogger(__name__)
 
@@ -97,35 +93,20 @@ class StateReplacer:
         self._run_id = self.replica.run.run_id
         self._recovery = RecoveryPolicy()
         self._followed_generation = 0
-        self._untrained_loss = -math.inf
-        self._lowest_loss = math.inf  # of the trained models that this peer has given up
-        self._conceded = 0.0  # see `Losses`
         self._is_alarm_on = False
-        if checkpoints is not None:
-            self.replica.backup_hooks.append(checkpoints.keep_replaced)
 
     @property
     def view(self) -> SwarmView:
         """The input of the replacement rule, without any other peers."""
         replica = self.replica
-        run = replica.run
         return SwarmView(
-            RunTerms(
-                run.rounds,
-                run.tokens,
-                run.min_seconds,
-                run.limits,
-                bool(run.organizer),
-                run.exchange.non_iid,
-                run.unit,
-            ),
+            replica.limits.max_lag,
             replica.clock.amendment,
             replica.summary,
             others={},
             origin=replica.status.origin,
-            can_measure=self._validator.can_compare,
-            has_loss_risen=bool(self._validator.monitor.alarms),
-            counter=replica.state.counter,
+            # A model that was trained on the others' data can be worse on this peer's data than an untrained one.
+            can_measure=self._validator.can_compare and not replica.run.exchange.non_iid,
             round_tokens=replica.clock.work_per_s * replica.clock.round_s,
         )
 
@@ -135,9 +116,15 @@ class StateReplacer:
         self.replica.catch_up(state)
         if state.generation != generation:
             self._validator.monitor = ValidationMonitor()
-            self._lowest_loss = math.inf
         if self._checkpoints is not None:
             self._checkpoints.save_in_background(self.replica.capture())
+
+    def _back_up(self) -> bool:
+        """Save the weights as the checkpoint "replaced", and return False if they are worth keeping but not saved."""
+        state = self.replica.state
+        if self._checkpoints is None or self.replica.weights_status != "trained" or not state.is_finite:
+            return True
+        return self._checkpoints.keep_replaced(state)
 
     # ------------------------------------------------------------------ from the home
 
@@ -147,8 +134,6 @@ class StateReplacer:
         Raises:
             ConfigError: If the checkpoint cannot be read.
         """
-        if self.replica.run.exchange.non_iid:
-            await self.replica.queue.run(self._measure_untrained)
         loaded = await asyncio.to_thread(checkpoint.load, self._home.path, self._run_id)
         if loaded is not None:
             await self._load_latest(loaded, suggests_best=name is None)
@@ -199,27 +184,10 @@ class StateReplacer:
             if pinned.exists() and checkpoint_list.select(self._home.path, str(pinned)).sha256 == order.sha256:
                 state = await self._read(str(pinned))
                 state.generation = order.generation
-                # Clear the start, so that it is derived again from the present time and the checkpoint's round. Other
-                # peers can then claim only the progress that has been possible since the rollback.
-                state.start_s = 0.0
                 await self._restore(state, "checkpoint", "rollback", "the organizer has rolled the run back")
         except ConfigError as error:
             logger.warning("cannot load the rollback checkpoint: %s. Repeat `peer run rollback`.", error)
         self._followed_generation = order.generation
-
-    async def fall_back(self, fallback: Fallback) -> None:
-        """Return an auxiliary peer to the model that it had before it relied on one member."""
-        replica = self.replica
-        assert isinstance(replica, AuxiliaryReplica) and self._checkpoints is not None
-        flush = self._checkpoints.flush
-        await replica.queue.run(lambda _: flush())
-        why = f"the members have measured the model of peer {fallback.source[:8]} as worse"
-        try:
-            state = await self._read("replaced", self.view.generation)
-            await self._restore(state, "checkpoint", "rejected", why)
-        except ConfigError as error:
-            logger.warning("%s, but the earlier model is lost: %s", why, error)
-            await replica.queue.run(lambda _: replica.drop_fallback())
 
     async def _read(self, name: str, min_generation: int = 0) -> State:
         """Return the state of a checkpoint, which `name` selects as in `peer join --checkpoint`.
@@ -241,7 +209,9 @@ class StateReplacer:
 
     async def _restore(self, state: State, source: str, reason: str, why: str) -> None:
         def restore(_: object) -> None:
-            self.replica.back_up()
+            round = self.replica.state.round
+            if not self._back_up():
+                logger.warning("the weights of round %d could not be saved before they were replaced", round)
             self.replace_state(state)
 
         with self.suspend_exchanges():
@@ -277,54 +247,42 @@ class StateReplacer:
 
     # ------------------------------------------------------------------ from other peers
 
-    def consider(
-        self, state: State, challenger: Challenger, is_confirmed: bool = False, cancelled: Callable[[], bool] = bool
-    ) -> Decision:
+    def consider(self, state: State, challenger: Challenger, cancelled: Callable[[], bool] = bool) -> Decision:
         """Decide whether to adopt the state that has been downloaded from a group, and act on that decision.
 
         Args:
             state: The downloaded state.
-            challenger: The peers that hold it, and the terms on which it replaces this peer's.
-            is_confirmed: Whether witnesses have confirmed the download.
+            challenger: The peers that hold it, and why it may replace this peer's.
             cancelled: See `Validator.measure`.
 
         Raises:
             Cancelled: If `cancelled` returns True during a measurement.
         """
         view = self.view
-        own = view.counter
-        state.counter = state.counter.limit(self._find_max_tokens(challenger.group))
+        own = self.replica.state.counter
+        losses = None
         try:
             state = self._choose_local_buffers(state, cancelled)
-            losses = self._measure(state, cancelled)
-            decision = self._decide(challenger, own.count_missing(state.counter), losses, is_confirmed)
+            if view.can_measure and not view.needs_state and (losses := self._measure(state, cancelled)) is None:
+                return Decision(False, "unmeasured", "no data is available yet to compare the two models")
+            decision = decide_replacement(view, challenger, own.count_missing(state.counter), losses)
             if not decision.replaces:
                 return decision
-            if losses is not None:
-                self._drop_harmful_momentum(state, with_margin(losses.donor, CLEAR_MARGIN), cancelled)
+            if not self._back_up():
+                return Decision(False, "unsaved", "this peer cannot save a copy of its own model; free some disk space")
             self._adopt(state, challenger.group)
         except OutOfMemory as error:
             return Decision(False, "unmeasured", str(error))
         if view.needs_state:
             return decision
-        if losses is not None:
-            reference = max(losses.own, losses.untrained)
-            self._lowest_loss = min(self._lowest_loss, reference)
-            self._conceded = max(0.0, losses.conceded + losses.donor - reference)
         return self._report_cost(view, decision, state.counter.count_missing(own), losses)
 
-    def _find_max_tokens(self, group: Group) -> float:
-        """Return the highest count that a downloaded state may carry.
-
-        It is at most what any holder reports. It may exceed the holders' median by the work of a few rounds, because
-        the donor's latest steps may not have reached the other holders yet.
-        """
-        lag_s = (self.replica.limits.max_lag + 1) * (self.replica.status.round_s or LIFE_S)
-        return min(group.max_tokens, group.summary.tokens + self.replica.max_speed * lag_s)
-
-    def _measure_untrained(self, cancelled: Callable[[], bool]) -> None:
-        with suppress(OutOfMemory):
-            self._untrained_loss = self._validator.measure_privately({}, cancelled) or -math.inf
+    def _measure(self, state: State, cancelled: Callable[[], bool]) -> Losses | None:
+        """Return the losses of this peer's model and of a downloaded one, or None if there is no data."""
+        donor = self._validator.measure_privately(state.model_tensors, cancelled)
+        if donor is None or (own := self._validator.measure_privately({}, cancelled)) is None:
+            return None
+        return Losses(own, donor)
 
     def _choose_local_buffers(self, state: State, cancelled: Callable[[], bool]) -> State:
         """Return a downloaded state without its local buffers, so that this peer keeps its own, if those are usable.
@@ -344,39 +302,6 @@ class StateReplacer:
         is_outdated = with_own is not None and with_donors is not None and with_donors < with_own
         return state if is_outdated else without_local
 
-    def _measure(self, state: State, cancelled: Callable[[], bool]) -> Losses | None:
-        """Return the losses of this peer's model and of a downloaded one, or None if there is no data."""
-        donor = self._validator.measure_privately(state.model_tensors, cancelled)
-        if donor is None or (own := self._validator.measure_privately({}, cancelled)) is None:
-            return None
-        # Only the part of an earlier increase that training has not yet made up for is still deducted.
-        conceded = min(self._conceded, max(0.0, own - self._lowest_loss))
-        return Losses(own, donor, conceded, self._untrained_loss)
-
-    def _decide(self, challenger: Challenger, new_tokens: int, losses: Losses | None, is_confirmed: bool) -> Decision:
-        view = self.view
-        group = challenger.group
-        if losses is None and view.can_measure and not view.needs_state:
-            return Decision(False, "unmeasured", "no data is available yet to compare the two models")
-        if losses is not None and losses.donor == math.inf:
-            return Decision(False, "non-finite", "the loss of that model is not finite")
-        if losses is not None and view.needs_state and (is_confirmed or view.run.non_iid):
-            # A peer without trained weights has nothing to lose, so it ignores the losses unless they favor the
-            # download. Even an honest model can measure worse than an untrained one, if it has overfitted or has never
-            # seen data like this peer's.
-            is_better = losses.donor <= with_margin(losses.own, -NOISE_MARGIN)
-            losses = losses if is_better else None
-        decision = decide_replacement(view, challenger, new_tokens, losses)
-        is_unverified = losses is None and group.sole_trainer and group.summary.round
-        if decision.replaces and is_unverified and not view.amendment.access.is_invitation_only:
-            logger.warning(
-                "the model and the round of peer %s cannot be verified, and no other peer confirms them; if you do "
-                "not trust that peer, use an invitation-only run%s",
-                min(group.holders)[:8],
-                "" if view.can_measure else ", or give the optimizer an eval_fn",
-            )
-        return decision
-
     def _adopt(self, state: State, group: Group) -> None:
         view = self.view
         own = view.own
@@ -386,29 +311,21 @@ class StateReplacer:
         # as recent work, so that the peer does not seem to have forked from them. Averaging will close it.
         gap_tokens = max(0, theirs.tokens - state.tokens)
         state.settled_tokens = min(state.tokens - gap_tokens, max(0, theirs.tokens - theirs.recent_tokens))
-        # The start time limits how much progress other peers can claim later. A peer that has trained weights therefore
-        # does not take it from a single member.
-        state.start_s = own.start_s if group.sole_trainer and not view.needs_state else theirs.start_s
         # The holders may have ended their loops early, and this peer must not resume training on their final model.
-        stays_done = theirs.is_final and own.is_done and not view.needs_state
-        if stays_done:
+        has_stopped = theirs.stage is Stage.FINAL and own.stage > Stage.TRAINING and not view.needs_state
+        if has_stopped:
             state.round = max(state.round, own.round)
-        if state.init_hash == self.replica.state.init_hash:
-            # The origin that a donor reports cannot be verified, so prefer this peer's own for the same initial
-            # weights.
-            state.origin = self.replica.state.origin
-        self.replica.back_up(None if view.needs_state else group.sole_trainer)
         self.replace_state(state)
-        if stays_done and not self.replica.clock.is_done:
+        if has_stopped and self.replica.stage is Stage.TRAINING:
             self.replica.end_loop()
 
     def _report_cost(self, before: SwarmView, decision: Decision, lost_tokens: int, losses: Losses | None) -> Decision:
         """Add to a decision what the replacement has cost, and raise an alarm if that is more than recent work."""
-        is_worse = losses is not None and losses.donor > with_margin(max(losses.own, losses.untrained), NOISE_MARGIN)
-        costs = [f"lacks {lost_tokens:,} {before.run.unit} of the old one"] if lost_tokens else []
+        is_worse = losses is not None and losses.donor > with_margin(losses.own, NOISE_MARGIN)
+        costs = [f"lacks {lost_tokens:,} {self.replica.run.unit} of the old one"] if lost_tokens else []
         if losses is not None and is_worse:
             costs.append(f"has a higher loss ({losses.donor:.3f}, compared with {losses.own:.3f})")
-        cost = f"model {' and '.join(costs)}. The old one is the checkpoint 'replaced' until the next replacement"
+        cost = f"model {' and '.join(costs)}. The old one is the checkpoint 'replaced'"
         if is_worse or lost_tokens > before.own.recent_tokens:
             advice = f"to keep it, copy the folder that is listed by: peer status --checkpoints{self._home.option}"
             self._log(Alarm("model-replaced", True, f"this peer's new {cost}; {advice}"))
@@ -417,27 +334,3 @@ class StateReplacer:
             self._log(Alarm("model-replaced", False, "the checkpoint 'replaced' now holds a later model"))
             self._is_alarm_on = False
         return decision._replace(detail=f"{decision.detail}. The new {cost}") if costs else decision
-
-    def _drop_harmful_momentum(self, state: State, max_loss: float, cancelled: Callable[[], bool]) -> None:
-        """Discard a donor's outer momentum if following it for one local update raises the loss above `max_loss`."""
-        ahead = temporary_copy(_Extrapolation(state), self._validator.folder)
-        if (loss := self._validator.measure_privately(ahead, cancelled)) is None or loss > max_loss:
-            state.anchor = state.weights
-
-
-class _Extrapolation(Mapping[str, Tensor]):
-    """A model's tensors after one more local update. Each is computed on access, so the model is never copied."""
-
-    def __init__(self, state: State) -> None:
-        self._state = state
-        self._tensors = state.model_tensors
-
-    def __getitem__(self, name: str) -> Tensor:
-        is_trained = name in self._state.weights and not is_statistic(name)
-        return self._tensors[name].lerp(self._state.anchor[name], -1.0) if is_trained else self._tensors[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._tensors)
-
-    def __len__(self) -> int:
-        return len(self._tensors)

@@ -14,7 +14,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 
 from cachetools import LRUCache
@@ -22,6 +21,7 @@ from cachetools import LRUCache
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream, refuse
+from peer.net.records.summary import Stage
 from peer.net.wire.peer_pb2 import (
     BlockHeader,
     Fragment,
@@ -29,7 +29,6 @@ from peer.net.wire.peer_pb2 import (
     StateHeader,
     StateRequest,
     TensorEntry,
-    WitnessRequest,
 )
 from peer.replica.replica import Replica
 from peer.replica.state import State
@@ -37,7 +36,6 @@ from peer.replica.weights_view import WeightsView
 from peer.statesync.blocks import BlockLayout, BlockValues
 from peer.statesync.state_file import Source, StateFile
 from peer.statesync.transfer import IDLE_TIMEOUT_S, SLOW_TIMEOUT_S, check_request
-from peer.statesync.witnesses import sketch_blocks
 from peer.system import files, runtime
 from peer.system.tasks import background
 
@@ -147,7 +145,7 @@ class StateServer:
         snapshot = None
         sent_bytes = 0
         try:
-            if request.exact and not self._is_done:
+            if request.exact and not self._has_stopped:
                 snapshot = await self._open_snapshot(request.snapshot_id)
             requests = _Requests(MAX_REQUESTS)
             async with background(_receive_requests(stream, requests)):
@@ -165,10 +163,12 @@ class StateServer:
                 snapshot.last_read_s = runtime.monotonic()
 
     @property
-    def _is_done(self) -> bool:
+    def _has_stopped(self) -> bool:
         """Whether this peer's summary may tell a reader that the run has ended."""
         status = self._replica.status
-        return status.is_done or self._run.has_ended(self._members.amendment, status.round, status.tokens)
+        return status.stage > Stage.TRAINING or self._run.has_ended(
+            self._members.amendment, status.round, status.tokens
+        )
 
     async def serve_summary(self, stream: IncomingStream) -> None:
         """Send the current summary of the state.
@@ -181,19 +181,6 @@ class StateServer:
         if summary.round == 0 and self._replica.clock.fraction < FIRST_ROUND:
             summary = replace(summary, weights="initial")
         await stream.send(Message(summary=summary.to_wire()), IDLE_TIMEOUT_S)
-
-    async def serve_witness(self, stream: Stream, request: WitnessRequest) -> None:
-        """Send the sketch of some blocks of the live state (see `peer.statesync.witnesses`).
-
-        Raises:
-            Unreachable: If the connection to the caller is lost.
-            ProtocolError: If the request is invalid, or if the device runs out of memory.
-        """
-        state = self._replica.state
-        layout = BlockLayout.of(state, request.exact, request.skip_frozen)
-        async with self._encoding_lock:
-            sketch = await asyncio.to_thread(sketch_blocks, layout, partial(self._read, layout, state), request)
-        await stream.send(Message(witness_response=sketch.to_wire()), IDLE_TIMEOUT_S)
 
     async def run(self) -> None:
         """Free an unused snapshot periodically until cancelled. Cancellation ends all downloads in progress."""

@@ -51,7 +51,6 @@ class StateFile:
 
     Attributes:
         sources: The source of each stored block, keyed by the block's index. The dictionary is replaced on each change.
-        unchecked: Indices of the blocks that have been written, and not passed to `mark_checked` since.
     """
 
     def __init__(self, path: Path, layout: BlockLayout, model: str = "") -> None:
@@ -61,7 +60,6 @@ class StateFile:
         self._seed = zlib.crc32(f"{model} {layout}".encode())
         self._table_bytes = _ENTRY_BYTES * len(layout.blocks)
         self._lock = Lock()
-        self.unchecked = frozenset[int]()
         path.touch(0o600)
         found = path.stat()
         free_bytes = files.free_bytes(path.parent)
@@ -95,20 +93,7 @@ class StateFile:
                     file.write(part)
                 file.seek(index * _ENTRY_BYTES)
                 file.write(packed + checksum)
-            self.unchecked |= {index}
             self.sources = self.sources | {index: source}
-
-    def read(self, index: int) -> BlockValues:
-        """Return the values of a stored block."""
-        with self.path.open("rb") as file:
-            parts = (bytearray(os.pread(file.fileno(), size, position)) for position, size in self._ranges(index))
-            block = self.layout.blocks[index]
-            return [[torch.frombuffer(next(parts), dtype=torch.float32) for _ in each.offsets] for each in block]
-
-    def mark_checked(self, indices: Collection[int]) -> None:
-        """Remove some blocks from `unchecked`."""
-        with self._lock:
-            self.unchecked = self.unchecked.difference(indices)
 
     def find_blocks(self, is_wanted: Callable[[Source], bool]) -> set[int]:
         """Return the indices of the stored blocks that have certain sources."""

@@ -3,9 +3,8 @@
     collect ballots ─► choose a model ─► download it ─► ask again ─► measure both models ─► replace
     `ballots`          `replacement`     `fetcher`                   `replacer`
 
-A peer that is behind leaves the swarm until it has caught up, because its steps would be lost. It keeps training during
-the download in two cases: if waiting has already failed, or if it has partners and only one member claims to be ahead.
-Otherwise, any member could stop the whole swarm with a false claim.
+A peer that is behind leaves the swarm until it has caught up, because its steps would be lost. If waiting has already
+failed, it keeps training during further downloads.
 """
 
 from __future__ import annotations
@@ -21,27 +20,16 @@ from typing import NamedTuple
 
 from peer.errors import ConfigError
 from peer.events import Skip, StateDecision
-from peer.membership.final_model import FinalModel
 from peer.membership.member_list import MemberList
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Member
 from peer.net.records.summary import ID_PREFIX, MAX_REJECTED, NON_IID_ADVICE, Stage, StateSummary
-from peer.replica.auxiliary import AuxiliaryReplica
 from peer.statesync.ballots import collect_ballots, read_ballots
 from peer.statesync.donors import Backoff, rank_donors
 from peer.statesync.fetcher import Candidate, StateFetcher
-from peer.statesync.replacement import (
-    Cause,
-    Challenger,
-    Decision,
-    find_challengers,
-    find_later_round,
-    find_unverifiable,
-    is_contested,
-)
+from peer.statesync.replacement import Cause, Challenger, Decision, find_challengers, find_later_round
 from peer.statesync.replacer import StateReplacer
 from peer.statesync.swarm_view import Group, SwarmView, find_groups
-from peer.statesync.witnesses import MIN_WITNESSES
 from peer.system import runtime
 from peer.system.event_log import EventLog
 from peer.system.home import Home
@@ -66,6 +54,10 @@ MAX_AWAITED = 6
 """Maximum number of busy donors that add to the waiting time."""
 
 OUTDATED = Decision(False, "outdated", "that model is no longer ahead")
+IMPOSSIBLE = Decision(False, "impossible", "that model holds more work than has been possible since the run began")
+
+_OWN_FAULTS = ("unmeasured", "unsaved")
+"""Reasons for declining a model that are not due to that model."""
 
 logger = logging.getLogger(__name__)
 
@@ -81,22 +73,31 @@ class _Choice(NamedTuple):
 class StateSync:
     """Replaces a peer's state with that of other peers, according to the rule in `peer.statesync.replacement`.
 
+    Args:
+        has_strayed: Function that returns whether most partners are too far from this peer to average with it.
+
     Attributes:
-        final_model: Knows whether the run has ended in this peer's absence.
         is_busy: Whether `poll` is downloading or measuring a state.
         has_met_swarm: Whether a member has answered the last poll, and no model was left to download.
         obstacle: An explanation for the user if this peer has rejected another model, or if others have rejected its
             own. Otherwise, an empty string.
     """
 
-    def __init__(self, members: MemberList, replacer: StateReplacer, home: Home, events: EventLog) -> None:
+    def __init__(
+        self,
+        members: MemberList,
+        replacer: StateReplacer,
+        home: Home,
+        events: EventLog,
+        has_strayed: Callable[[], bool] = bool,
+    ) -> None:
         self._members = members
         self._replacer = replacer
         self._replica = replacer.replica
         self._run = replacer.replica.run
         self._events = events
         self.fetcher = StateFetcher(members, self._replica, home, events, lambda donor: self._reject([donor]))
-        self.final_model = FinalModel(members, self._run)
+        self._has_strayed = has_strayed
         self.is_busy = False
         self.has_met_swarm = False
         self.obstacle = ""
@@ -106,7 +107,6 @@ class StateSync:
         self._backoff = Backoff()  # that of the latest download
         # Spaces out the calls to members that hold another model, if their records do not show which side is ahead.
         self._ask_backoff = Backoff()
-        self._last_seen: dict[str, StateSummary] = {}
         self._download_s = 0.0
         self._max_wait_s = 0.0  # how long the donors of the last attempt are worth waiting for
         # Whether training has stopped for a download that was not adopted. Further downloads then run during training.
@@ -127,7 +127,7 @@ class StateSync:
             if decision.replaces:
                 self._has_waited_in_vain = False
                 return True
-            if decision.reason == "unmeasured":
+            if decision.reason in _OWN_FAULTS:
                 break
         return False
 
@@ -192,13 +192,11 @@ class StateSync:
         records = read_ballots(self._members, self._replica)
         view = self._view(records)
         self._end_round_with_partners(view)
-        if rejections := view.count_rejections([self._members.peer_id], view.own):
-            advice = "" if self._run.exchange.non_iid else f". {NON_IID_ADVICE}"
-            self.obstacle = f"this peer's model was rejected by {counted(rejections, 'other peer')}{advice}"
-        if not (challengers := self._find_challengers(view)):
+        if rejections := len(view.find_critics([view.peer_id], view.own)):
+            self.obstacle = f"this peer's model was rejected by {counted(rejections, 'other peer')}. {NON_IID_ADVICE}"
+        if not (challengers := find_challengers(view)):
             self._has_waited_in_vain = False
-            if not find_unverifiable(view):
-                self._set_rejected(())
+            self._set_rejected(())
         choice = self._choose(records, challengers) or await self._ask_if_undecided(view)
         if choice is None or not choice.donors:
             self._backoff.reset_pause()
@@ -238,23 +236,11 @@ class StateSync:
         self._ask_backoff.next_s = runtime.monotonic() + self._ask_backoff.take_pause() * self._random.uniform(1, 1.5)
         return await self._ask(is_waiting=False)
 
-    async def check_rejections(self) -> None:
-        """Return an auxiliary peer to its fallback if more members have rejected its present model than train it.
-
-        An auxiliary peer cannot measure a loss, so this is how it recovers after it has followed a dishonest member.
-        """
-        if isinstance(self._replica, AuxiliaryReplica) and (fallback := self._replica.fallback) is not None:
-            view = self._view(read_ballots(self._members, self._replica))
-            if view.count_rejections([self._members.peer_id], view.own) > len(view.partners):
-                await self._replacer.fall_back(fallback)
-
     def _end_round_with_partners(self, view: SwarmView) -> None:
-        """End this peer's round if a partner has ended it, and there has been time for that."""
-        own = view.own
-        if (round_s := self._run.round_seconds) and view.now_s - own.start_s >= own.round * round_s:
-            partners = view.partners
-            if any(each.round > own.round for each in self._members.live if each.peer_id in partners):
-                self._replica.queue.send("end round", partial(self._replica.clock.cut_short, own.round))
+        """End this peer's round if a partner has ended it."""
+        round = view.own.round
+        if any(each.round > round for each in self._members.live if each.peer_id in view.partners):
+            self._replica.queue.send("end round", partial(self._replica.clock.cut_short, round))
 
     def retry_donors(self) -> None:
         """Reset all backoffs. This peer has finished training, so further downloads no longer cost training time."""
@@ -287,12 +273,10 @@ class StateSync:
             self._max_wait_s = BUSY_S * min(len(choice.holders), MAX_AWAITED) if self._needs_state else LIFE_S
             return None
         self._backoff = self._backoff_of(choice.group.summary)
-        # If a state from several donors is rejected, only witnesses can tell which donor is at fault. With too few
-        # holders for that, the donors are tried one at a time after a rejection.
-        is_suspect = any(self._backoff.count(each.peer_id) for each in choice.holders)
-        can_mix = len(choice.holders) > MIN_WITNESSES or not is_suspect
+        # If a state from several donors is rejected, trying them one at a time shows which of them is at fault.
+        can_mix = not any(self._backoff.count(each.peer_id) for each in choice.holders)
         try:
-            candidate = await self.fetcher.fetch(choice.donors, choice.holders, can_mix)
+            candidate = await self.fetcher.fetch(choice.donors, can_mix)
         except ConfigError as error:
             if is_waiting and self._replica.status.weights != "trained":
                 raise
@@ -311,28 +295,13 @@ class StateSync:
         """Ask the members for their current summaries, and choose a model to download or a round to move to."""
         voters, answers = await collect_ballots(self._members, self._replica)
         view = self._view(voters)
-        if any(is_contested(view, each) and each.summary.tokens > view.own.tokens for each in find_groups(view)):
-            records = await self._members.find_last_records()
-            self._last_seen = {each.peer_id: each.summary for each in records if self._is_possible(each)}
-            view = self._view(voters)
-        challengers = self._find_challengers(view)
-        if not self._replica.is_auxiliary:
-            if declined := find_unverifiable(view):
-                self._set_rejected(name for each in declined for name in each.holders)
-            may_move = not (view.partners or self._choose(voters, challengers))
-            if may_move and (round := find_later_round(self._view(answers))):
-                logger.info("moving to round %d of the other peers, and keeping this peer's model", round)
-                self._move_to(round)
-        # While training waits, a single member could stall this peer with false claims. Models with one holder are
-        # therefore tried last. If this peer has partners that contest such a claim, it is left to `poll`.
-        if is_waiting:
-            lone = [each for each in challengers if each.group.sole_trainer and not is_contested(view, each.group)]
-            # A peer without trained weights starts with the one that claims the least work. It then has a trained model
-            # against which it can measure the bolder claims.
-            lone = lone[::-1] if view.needs_state else lone
-            challengers = [each for each in challengers if not each.group.sole_trainer] + lone
-            # Damage is only a suspicion until it has been measured, so it is no reason to stop training.
-            challengers = [each for each in challengers if each.cause is not Cause.DAMAGED]
+        challengers = find_challengers(view)
+        may_move = not (self._replica.is_auxiliary or view.partners or self._choose(voters, challengers))
+        if may_move and (round := find_later_round(self._view(answers))):
+            logger.info("moving to round %d of the other peers, and keeping this peer's model", round)
+            self._move_to(round)
+        if is_waiting:  # A suspicion that has yet to be measured is no reason to stop training.
+            challengers = [each for each in challengers if each.cause not in (Cause.REJECTED, Cause.STRAYED)]
         choice = self._choose(voters, challengers)
         self.has_met_swarm = choice is None and any(map(self._is_possible, answers))
         return choice
@@ -343,7 +312,7 @@ class StateSync:
         status = replica.status
 
         def move() -> None:
-            if replica.revision == status.revision and not replica.status.is_final:
+            if replica.revision == status.revision and replica.stage < Stage.FINAL:
                 passed = replica.clock.round - status.round  # A slow step delays this command.
                 last = replica.clock.amendment.last_round(self._run.rounds)
                 replica.set_round(min(round + passed, last), gap_tokens)
@@ -359,18 +328,11 @@ class StateSync:
         view = self._replacer.view
         return replace(
             view,
-            finishers=tuple(self.final_model.find_finishers(view.own, view.origin).values()),
+            finishers=tuple(self._members.find_finishers(view.own, view.origin).values()),
             others=others,
-            now_s=self._members.now(),
-            last_seen=self._last_seen,
+            has_strayed=self._has_strayed(),
             peer_id=self._members.peer_id,
         )
-
-    def _find_challengers(self, view: SwarmView) -> list[Challenger]:
-        challengers = find_challengers(view)
-        if isinstance(replica := self._replica, AuxiliaryReplica) and not view.needs_state:
-            return [each for each in challengers if _may_follow(replica, each)]
-        return challengers
 
     def _is_possible(self, voter: Member) -> bool:
         is_possible = self._members.is_possible(voter.summary)
@@ -389,18 +351,13 @@ class StateSync:
         The donor of an incomplete download is listed first, and then the auxiliary peers. Donors that have been
         rejected before are listed last.
         """
-        for group, _, _ in challengers:
+        for group, _ in challengers:
             backoff = self._backoff_of(group.summary)
             holders = [each for each in voters if each.peer_id in group.holders]
             if ready := [each for each in holders if not backoff.is_resting(each.peer_id, runtime.monotonic())]:
                 donors = rank_donors(ready, self._members.peer_id, self._run.exchange.max_lag)
                 donors.sort(key=lambda each: not self._members.is_auxiliary(each.peer_id))
                 donors.sort(key=lambda each: (backoff.count(each.peer_id), each.peer_id != self.fetcher.donor))
-                order = self._members.amendment.rollback
-                # A loss cannot verify a rollback. Without enough witnesses either, prefer the organizer's peer as the
-                # only donor.
-                if order and self._needs_state and len(donors) <= MIN_WITNESSES:
-                    donors = [each for each in donors if each.peer_id == order.donor] or donors
                 return _Choice(group, holders, donors)
         return None
 
@@ -415,13 +372,12 @@ class StateSync:
         lag_s = self._run.exchange.max_lag * self._replica.status.round_s
         backoff_s = max(MIN_BACKOFF_S, 2 * lag_s, self._download_s / DOWNLOAD_SHARE)
         for donor in donors:
-            # An auxiliary peer is skipped only briefly, because it returns to its fallback once members reject its
-            # model.
+            # An auxiliary peer is skipped only briefly, because it takes the model of the members that reject its own.
             rest_s = LIFE_S if self._members.is_auxiliary(donor) else backoff_s
             self._backoff.reject([donor], runtime.monotonic(), rest_s if is_certain else 0.0)
 
     def _set_rejected(self, holders: Iterable[str]) -> None:
-        """Publish whose model this peer has declined, for its holders and for the peers that cannot measure it."""
+        """Publish whose model this peer has measured as worse, for its holders and for peers that cannot measure."""
         ordered = sorted(holders, key=lambda each: (not self._members.is_auxiliary(each), each))
         rejected = tuple(each[:ID_PREFIX] for each in ordered[:MAX_REJECTED])
         if rejected != self._replica.summary.rejected:
@@ -434,7 +390,7 @@ class StateSync:
         replica = self._replica
         voters, _ = await collect_ballots(self._members, replica)
         view = self._view([candidate.donor, *voters])  # The donor may have left.
-        challenger = next((each for each in self._find_challengers(view) if _is_source(each.group, candidate)), None)
+        challenger = next((each for each in find_challengers(view) if _is_source(each.group, candidate)), None)
         group = challenger.group if challenger else None
         measuring_s = 0.0
 
@@ -442,8 +398,10 @@ class StateSync:
             nonlocal measuring_s
             began_s = replica.clock.now()
             decision = OUTDATED
-            if challenger is not None:
-                decision = self._replacer.consider(candidate.state, challenger, candidate.is_confirmed, cancelled)
+            if not self._members.is_possible(StateSummary(tokens=candidate.state.tokens)):
+                decision = IMPOSSIBLE
+            elif challenger is not None and (replica.stage < Stage.FINAL or replica.is_auxiliary):
+                decision = self._replacer.consider(candidate.state, challenger, cancelled)
             measuring_s = replica.clock.now() - began_s
             self._log_decision(decision, candidate)
             return decision
@@ -455,30 +413,25 @@ class StateSync:
             # Always delete the file. If this task is cancelled, the training thread may still adopt the tensors that
             # are mapped from it, so a later download must not write to the same file.
             await self.fetcher.delete()
-        was_contested = group is not None and is_contested(view, group)
         if group is not None and decision.replaces:
             await self._follow_holders(group, measuring_s + 2 * replica.status.step_s)
-        if group is not None and decision.replaces and was_contested:
-            # Back off although the model was adopted. A member can pass the measurement with a copy of the swarm's own
-            # model, and could otherwise cause one download after another by claiming more work each time.
-            self._reject(group.holders)
-        elif not decision.replaces and decision.reason != "unmeasured":
-            suspects = group.holders if group and candidate.is_confirmed else candidate.sources
-            self._reject(suspects, is_certain=candidate.is_confirmed or len(suspects) == 1)
-            if decision.reason in ("worse", "non-finite") or (was_contested and decision.reason == "unproven"):
-                self._set_rejected(group.holders if group else suspects)
+            if decision.reason == Cause.STRAYED:  # If this peer strays again, one of these donors may be the cause.
+                self._reject(candidate.sources, is_certain=False)
+        elif decision.reason not in _OWN_FAULTS:
+            self._reject(candidate.sources, is_certain=len(candidate.sources) == 1)
+            if group is not None and decision.reason == "worse":
+                self._set_rejected(group.holders)
         return decision
 
     async def _follow_holders(self, group: Group, delay_s: float) -> None:
         """Move on to the round that the holders of an adopted model have reached while this peer was measuring it."""
-        if delay_s < (self._run.round_seconds or self._replica.status.round_s) or group.summary.is_done:
+        if delay_s < (self._run.round_seconds or self._replica.status.round_s) or group.summary.stage > Stage.TRAINING:
             return
         _, answers = await collect_ballots(self._members, self._replica)
         view = self._view([each for each in answers if each.peer_id in group.holders])
         for present in find_groups(view)[:1]:
-            round = min(present.summary.round, group.summary.round + self._run.limits.max_rounds(delay_s))
-            if round > view.own.round:
-                self._move_to(round, present.summary.tokens - view.own.tokens)
+            if present.summary.round > view.own.round:
+                self._move_to(present.summary.round, present.summary.tokens - view.own.tokens)
 
     def _log_decision(self, decision: Decision, candidate: Candidate) -> None:
         donor = candidate.donor.peer_id
@@ -486,22 +439,13 @@ class StateSync:
         outcome = f"continuing at round {round} with" if decision.replaces else "rejected"
         others = f" and {counted(len(helpers), 'other')}" if (helpers := candidate.sources - {donor}) else ""
         detail = f"{outcome} the weights of peer {donor[:8]}{others}: {decision.detail}"
-        if decision.reason == "worse" and not self._needs_state:
+        if decision.reason == "worse":
             detail += ". To use that model anyway, join with a new --home"
             if self._run.organizer:
                 detail += "; the organizer can make its holders give it up with `peer run rollback`"
-        if decision.reason == "worse" and not self._run.exchange.non_iid:
             detail += f". {NON_IID_ADVICE}"
         self.obstacle = f"this peer has {detail}" if decision.reason == "worse" else ""
         self._events.write(StateDecision(round, donor, decision.replaces, str(decision.reason), detail))
-
-
-def _may_follow(replica: AuxiliaryReplica, challenger: Challenger) -> bool:
-    """Return whether an auxiliary peer, which cannot measure a model, may take it on the word of its holders."""
-    group = challenger.group
-    if group.sole_trainer is None:
-        return True
-    return challenger.margin > 0 and replica.allows_claim(group.sole_trainer, group.summary)
 
 
 def _is_source(group: Group, candidate: Candidate) -> bool:

@@ -37,22 +37,26 @@ class Fingerprint:
     """Projections of everything that determines a model's output.
 
     Attributes:
-        weights: `project_weights` of the averaged tensors.
-        frozen: `project_frozen` of the frozen parameters and the buffers.
+        weights: `project_parameters` of the trained parameters.
+        frozen: `project_normalized` of the frozen parameters and the constant buffers.
+        statistics: `project_normalized` of the averaged buffers. They are kept apart from the parameters, because a
+            running variance can be large enough to hide any difference between those.
     """
 
     weights: Projection
     frozen: Projection
+    statistics: Projection = (0.0,) * SIZE
 
     def distance(self, other: Fingerprint, origin: Projection) -> float:
-        """Return the L2 distance between the averaged tensors, relative to this model's distance from `origin`.
+        """Return the L2 distance between the parameters, relative to this model's distance from `origin`.
 
         `origin` is the projection of the initial weights. The distance is not divided by the norm of the weights,
-        because fine-tuning may change them by only 1%, so that entirely different results would look close.
+        because fine-tuning may change them by only 1%, so that entirely different results would look close. If the
+        root mean square of the relative differences between the averaged buffers is larger, it is returned instead.
         """
         apart = math.dist(self.weights, other.weights)
         trained = max(math.dist(self.weights, origin), MIN_TRAINED * math.hypot(*self.weights), 1 / MAX_VALUE)
-        return apart / trained
+        return max(apart / trained, math.dist(self.statistics, other.statistics))
 
     def frozen_distance(self, other: Fingerprint) -> float:
         """Return the root mean square of the relative differences between the tensors that are not averaged."""

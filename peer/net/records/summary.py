@@ -20,7 +20,7 @@ from peer.net.wire.peer_pb2 import Summary
 NON_IID_ADVICE = "If peers are meant to train on different data, use a run with exchange.non_iid = true"
 
 CLEAR_MARGIN = 0.10
-"""Relative difference in loss above which one model is clearly worse than another."""
+"""Relative difference above which one model has a clearly higher loss, or clearly more work, than another."""
 
 CLOCK_TOLERANCE = 1.05
 """Factor by which rounds may pass faster than their shortest duration allows, since clocks are not exact."""
@@ -37,11 +37,21 @@ WeightsStatus = Literal["missing", "initial", "trained"]
 
 
 class Stage(IntEnum):
-    """How far a peer has come in a run."""
+    """How far a peer has come in a run. Only an amendment or another model takes it back to an earlier stage."""
 
     TRAINING = 0
-    DONE = 1
-    FINAL = 2
+
+    FOLLOWING = 1
+    """The peer's training loop has ended before the run. It keeps averaging until the other peers have stopped too."""
+
+    ENDED = 2
+    """The peer's model has completed the last round or spent the budget, and is in the final averaging."""
+
+    UNCONFIRMED = 3
+    """The final averaging has ended without success. The peer still votes with its model, even after it has left."""
+
+    FINAL = 4
+    """The peer holds the model on which the run has ended. Its weights no longer change."""
 
 
 @dataclass(frozen=True)
@@ -57,13 +67,10 @@ class StateSummary:
         tokens: See `peer.replica.state.State`.
         init_hash: The first 16 digits of `State.init_hash`.
         work_weight: See `Replica.work_weight`.
-        is_done: See `ReplicaStatus.is_done`.
-        is_final: Whether the peer has ended its final averaging, so that its weights no longer change.
-        has_succeeded: Whether the final weights have been confirmed, and are not degraded.
-        fingerprint: The latest measurement of the model of a peer that is done.
-        start_s: See `peer.replica.state.State`.
-        rejected: Id prefixes of some peers whose model this peer has declined to adopt. Peers that cannot measure a
-            loss rely on this information.
+        stage: How far the peer has come.
+        fingerprint: The latest measurement of the model of a peer that takes no more steps.
+        rejected: Id prefixes of some peers whose model this peer has measured as worse than its own. Their holders,
+            and peers that cannot measure a loss, rely on this information.
         recent_tokens: The work that the model has gained too recently to have reached all of its other holders. The
             `tokens` of two copies of one model can differ by the sum of their `recent_tokens`.
     """
@@ -75,22 +82,18 @@ class StateSummary:
     tokens: int = 0
     init_hash: str = ""
     work_weight: float = MIN_WORK_WEIGHT
-    is_done: bool = False
-    is_final: bool = False
-    has_succeeded: bool = False
+    stage: Stage = Stage.TRAINING
     fingerprint: Fingerprint | None = None
-    start_s: float = 0.0
     rejected: tuple[str, ...] = ()
     recent_tokens: int = 0
-
-    @property
-    def stage(self) -> Stage:
-        """Whether the peer is training, done, or has final weights."""
-        return Stage.FINAL if self.is_final else Stage(self.is_done)
 
     def is_far_ahead_of(self, other: StateSummary) -> bool:
         """Return whether this model has more work than another, by more than the delay of gossip explains."""
         return self.tokens - other.tokens > self.recent_tokens + other.recent_tokens
+
+    def has_clearly_more_work(self, other: StateSummary) -> bool:
+        """Return whether this model would lose work that matters if it were replaced by another that trains no more."""
+        return self.is_far_ahead_of(other) or self.tokens > (1 + CLEAR_MARGIN) * other.tokens
 
     def distance(self, other: StateSummary, origin: Projection) -> float:
         """Return `Fingerprint.distance`, or infinity unless both models have been measured."""
@@ -109,14 +112,12 @@ class StateSummary:
         message.recent_tokens = self.recent_tokens
         message.init_hash = self.init_hash
         message.work_weight = self.work_weight
-        message.done = self.is_done
-        message.final = self.is_final
-        message.succeeded = self.has_succeeded
-        message.start_s = self.start_s
+        message.stage = self.stage
         message.rejected.extend(self.rejected)
         if self.fingerprint is not None:
             message.fingerprint.weights.extend(self.fingerprint.weights)
             message.fingerprint.frozen.extend(self.fingerprint.frozen)
+            message.fingerprint.statistics.extend(self.fingerprint.statistics)
         if (found := self.validation) is not None:
             message.loss = found.loss
             message.loss_round = found.round
@@ -130,7 +131,7 @@ class StateSummary:
         Raises:
             ProtocolError: If a value is out of range.
         """
-        in_range = abs(message.loss) < 1e30 and abs(message.start_s) < 1e30  # False for NaN
+        in_range = abs(message.loss) < 1e30 and message.stage <= Stage.FINAL  # False for NaN
         if not in_range or max(message.round, message.loss_round) > MAX_ROUND or len(message.dataset) > 64:
             raise ProtocolError("malformed", "the state summary has values out of range")
         validation = Validation(message.loss, message.loss_round, message.dataset) if message.dataset else None
@@ -139,7 +140,9 @@ class StateSummary:
         fingerprint = None
         if message.HasField("fingerprint"):
             sent = message.fingerprint
-            fingerprint = Fingerprint(parse_projection(sent.weights), parse_projection(sent.frozen))
+            fingerprint = Fingerprint(*map(parse_projection, (sent.weights, sent.frozen, sent.statistics)))
+        elif message.stage >= Stage.UNCONFIRMED:
+            raise ProtocolError("malformed", "the state summary lacks the fingerprint of the final model")
         return cls(
             round=message.round,
             generation=message.generation,
@@ -148,11 +151,8 @@ class StateSummary:
             tokens=tokens,
             init_hash=message.init_hash[:16],
             work_weight=bound_weight(message.work_weight),
-            is_done=message.done,
-            is_final=message.final and fingerprint is not None,
-            has_succeeded=message.succeeded and message.final and fingerprint is not None,
+            stage=Stage(message.stage),
             fingerprint=fingerprint,
-            start_s=message.start_s,
             rejected=tuple(each[:ID_PREFIX] for each in message.rejected[:MAX_REJECTED]),
             recent_tokens=min(message.recent_tokens, MAX_TOKENS),
         )
@@ -173,10 +173,6 @@ class RoundLimits:
     def are_near(self, one: int, other: int) -> bool:
         """Return whether peers at these rounds can average their weights."""
         return abs(one - other) <= self.max_lag
-
-    def max_rounds(self, seconds: float) -> int:
-        """Return the most rounds by which a peer can advance in some time."""
-        return int(CLOCK_TOLERANCE * seconds / self.min_round_s) + self.max_lag + 1
 
     def min_seconds(self, rounds: int) -> float:
         """Return the shortest time in which a peer can advance by some rounds."""

@@ -94,13 +94,6 @@ class WorkCounter:
             gains = (gains * (max_gain / gain)).astype(np.int64)
         return _drop_smallest(keys, counts + gains)
 
-    def limit(self, max_total: float) -> WorkCounter:
-        """Return the counter with all entries scaled down to a total of `max_total`, rounding up, if it has more."""
-        if self.total <= max_total:
-            return self
-        scale = max_total * len(self._counts) / self._counts.sum(dtype=float)
-        return WorkCounter(self._keys, np.ceil(self._counts * scale).astype(np.int64))
-
     def to_wire(self) -> peer_pb2.WorkCounter:
         """Return the protobuf message."""
         differences = np.diff(self._counts, axis=0, prepend=0)

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Message(_message.Message):
-    __slots__ = ("offer", "answer", "frame", "ack", "commit", "done", "abort", "inquiry", "outcome", "state_request", "state_header", "block_request", "block_header", "fragment", "summary_request", "summary", "witness_request", "witness_response", "run_request", "amendment_request", "amendment_update", "ticket", "sent_s", "echo", "wants_echo")
+    __slots__ = ("offer", "answer", "frame", "ack", "commit", "done", "abort", "inquiry", "outcome", "state_request", "state_header", "block_request", "block_header", "fragment", "summary_request", "summary", "run_request", "amendment_request", "amendment_update", "ticket", "sent_s", "echo", "wants_echo")
     OFFER_FIELD_NUMBER: _ClassVar[int]
     ANSWER_FIELD_NUMBER: _ClassVar[int]
     FRAME_FIELD_NUMBER: _ClassVar[int]
@@ -24,8 +24,6 @@ class Message(_message.Message):
     FRAGMENT_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_REQUEST_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
-    WITNESS_REQUEST_FIELD_NUMBER: _ClassVar[int]
-    WITNESS_RESPONSE_FIELD_NUMBER: _ClassVar[int]
     RUN_REQUEST_FIELD_NUMBER: _ClassVar[int]
     AMENDMENT_REQUEST_FIELD_NUMBER: _ClassVar[int]
     AMENDMENT_UPDATE_FIELD_NUMBER: _ClassVar[int]
@@ -49,8 +47,6 @@ class Message(_message.Message):
     fragment: Fragment
     summary_request: SummaryRequest
     summary: Summary
-    witness_request: WitnessRequest
-    witness_response: WitnessResponse
     run_request: RunRequest
     amendment_request: AmendmentRequest
     amendment_update: AmendmentUpdate
@@ -58,7 +54,7 @@ class Message(_message.Message):
     sent_s: float
     echo: Echo
     wants_echo: bool
-    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., block_request: _Optional[_Union[BlockRequest, _Mapping]] = ..., block_header: _Optional[_Union[BlockHeader, _Mapping]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., witness_request: _Optional[_Union[WitnessRequest, _Mapping]] = ..., witness_response: _Optional[_Union[WitnessResponse, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ..., ticket: _Optional[bytes] = ..., sent_s: _Optional[float] = ..., echo: _Optional[_Union[Echo, _Mapping]] = ..., wants_echo: bool = ...) -> None: ...
+    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., block_request: _Optional[_Union[BlockRequest, _Mapping]] = ..., block_header: _Optional[_Union[BlockHeader, _Mapping]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ..., ticket: _Optional[bytes] = ..., sent_s: _Optional[float] = ..., echo: _Optional[_Union[Echo, _Mapping]] = ..., wants_echo: bool = ...) -> None: ...
 
 class Echo(_message.Message):
     __slots__ = ("sent_s", "received_s", "size_bytes", "lag_s", "frame_bytes", "late_s")
@@ -191,7 +187,7 @@ class Outcome(_message.Message):
     def __init__(self, result: _Optional[_Union[Outcome.Result, str]] = ...) -> None: ...
 
 class Summary(_message.Message):
-    __slots__ = ("round", "generation", "untrained", "dataset", "loss", "loss_round", "tokens", "recent_tokens", "init_hash", "work_weight", "done", "final", "succeeded", "fingerprint", "start_s", "rejected")
+    __slots__ = ("round", "generation", "untrained", "dataset", "loss", "loss_round", "tokens", "recent_tokens", "init_hash", "work_weight", "stage", "fingerprint", "rejected")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     UNTRAINED_FIELD_NUMBER: _ClassVar[int]
@@ -202,11 +198,8 @@ class Summary(_message.Message):
     RECENT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     INIT_HASH_FIELD_NUMBER: _ClassVar[int]
     WORK_WEIGHT_FIELD_NUMBER: _ClassVar[int]
-    DONE_FIELD_NUMBER: _ClassVar[int]
-    FINAL_FIELD_NUMBER: _ClassVar[int]
-    SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
+    STAGE_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
-    START_S_FIELD_NUMBER: _ClassVar[int]
     REJECTED_FIELD_NUMBER: _ClassVar[int]
     round: int
     generation: int
@@ -218,21 +211,20 @@ class Summary(_message.Message):
     recent_tokens: int
     init_hash: str
     work_weight: float
-    done: bool
-    final: bool
-    succeeded: bool
+    stage: int
     fingerprint: Fingerprint
-    start_s: float
     rejected: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, round: _Optional[int] = ..., generation: _Optional[int] = ..., untrained: bool = ..., dataset: _Optional[str] = ..., loss: _Optional[float] = ..., loss_round: _Optional[int] = ..., tokens: _Optional[int] = ..., recent_tokens: _Optional[int] = ..., init_hash: _Optional[str] = ..., work_weight: _Optional[float] = ..., done: bool = ..., final: bool = ..., succeeded: bool = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., start_s: _Optional[float] = ..., rejected: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., generation: _Optional[int] = ..., untrained: bool = ..., dataset: _Optional[str] = ..., loss: _Optional[float] = ..., loss_round: _Optional[int] = ..., tokens: _Optional[int] = ..., recent_tokens: _Optional[int] = ..., init_hash: _Optional[str] = ..., work_weight: _Optional[float] = ..., stage: _Optional[int] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., rejected: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Fingerprint(_message.Message):
-    __slots__ = ("weights", "frozen")
+    __slots__ = ("weights", "frozen", "statistics")
     WEIGHTS_FIELD_NUMBER: _ClassVar[int]
     FROZEN_FIELD_NUMBER: _ClassVar[int]
+    STATISTICS_FIELD_NUMBER: _ClassVar[int]
     weights: _containers.RepeatedScalarFieldContainer[float]
     frozen: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, weights: _Optional[_Iterable[float]] = ..., frozen: _Optional[_Iterable[float]] = ...) -> None: ...
+    statistics: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, weights: _Optional[_Iterable[float]] = ..., frozen: _Optional[_Iterable[float]] = ..., statistics: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class SummaryRequest(_message.Message):
     __slots__ = ()
@@ -297,26 +289,6 @@ class BlockHeader(_message.Message):
     round: int
     counter: WorkCounter
     def __init__(self, round: _Optional[int] = ..., counter: _Optional[_Union[WorkCounter, _Mapping]] = ...) -> None: ...
-
-class WitnessRequest(_message.Message):
-    __slots__ = ("seed", "blocks", "exact", "skip_frozen")
-    SEED_FIELD_NUMBER: _ClassVar[int]
-    BLOCKS_FIELD_NUMBER: _ClassVar[int]
-    EXACT_FIELD_NUMBER: _ClassVar[int]
-    SKIP_FROZEN_FIELD_NUMBER: _ClassVar[int]
-    seed: int
-    blocks: _containers.RepeatedScalarFieldContainer[int]
-    exact: bool
-    skip_frozen: bool
-    def __init__(self, seed: _Optional[int] = ..., blocks: _Optional[_Iterable[int]] = ..., exact: bool = ..., skip_frozen: bool = ...) -> None: ...
-
-class WitnessResponse(_message.Message):
-    __slots__ = ("weights", "anchor")
-    WEIGHTS_FIELD_NUMBER: _ClassVar[int]
-    ANCHOR_FIELD_NUMBER: _ClassVar[int]
-    weights: _containers.RepeatedScalarFieldContainer[float]
-    anchor: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, weights: _Optional[_Iterable[float]] = ..., anchor: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class Fragment(_message.Message):
     __slots__ = ("payload",)

@@ -138,9 +138,10 @@ class Checkpointer:
         else:
             self.has_skipped_best = True
 
-    def keep_replaced(self, state: State) -> None:
-        """Start saving weights that are about to be replaced."""
-        self._stage(state, Label("replaced"))
+    def keep_replaced(self, state: State) -> bool:
+        """Save weights that are about to be replaced, and return whether they are on disk. See `save`."""
+        self.flush()
+        return self._write(checkpoint.contents_of(state, self._run_id, Label("replaced")))
 
     @profiled("save_checkpoint")
     def save(self, state: State) -> bool:
@@ -213,8 +214,6 @@ class Checkpointer:
             staged.discard()
         if contents.label.measured and not is_saved:
             self._best_losses = self._read_best_losses()
-        if contents.label.kind == "replaced" and not is_saved:
-            logger.warning("the weights of round %d could not be saved before they were replaced", contents.state.round)
 
     def _is_superseded(self, contents: Contents) -> bool:
         """Return whether `contents` holds best weights, and better weights are already waiting for the writer."""
