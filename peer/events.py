@@ -239,13 +239,13 @@ class ExchangeDone(Event):
     round: rounds completed by this peer
     partner_round: rounds completed by the partner
     slices: number of slices of the model that were averaged (a model has up to 16)
-    weight: scale factor that this peer applies to the delta (reduced if the delta is unusually large)
+    weight: fraction of the way that this peer moves toward its partner, which follows from their work weights
     bytes_sent: bytes sent in this exchange
     bytes_received: bytes received in this exchange
     seconds: wall time of the exchange, measured from the offer
     rtt_s: round-trip time of the offer in seconds, null for the responder
     up_bits_per_s: estimated upload bandwidth in bits per second, null until it has been measured
-    delta_norm: L2 norm of the delta
+    delta_norm: L2 norm of the delta of the parameters
     divergence: distance of the two peers' weights from their mean before the exchange, relative to the norm of the
         mean, or null if it was not measured
     exchange_id: identifier of the exchange (32 hexadecimal digits), shared by both peers
@@ -353,7 +353,7 @@ class Alarm(Event):
         "slow-upload" (a slow upload limits this peer's contribution), "waiting" (too few
         peers to start), "overfitting" (validation loss rises while training loss falls), "loss-spike" (validation
         loss has jumped), "loss-explosion" (training loss has more than doubled),
-        "distrust" (partners send harmful or invalid deltas), "no-exchanges" (none for several
+        "distrust" (partners are refused as far, harmful or invalid), "no-exchanges" (none for several
         rounds, although other peers are online), "error" (an unexpected exception has ended an exchange or a request),
         "relay" (the public node cannot carry the traffic of peers behind NAT),
         "stale-link" (the addresses in the join link no longer lead to the swarm)

@@ -1,5 +1,5 @@
 """Pairwise averaging of the weights, concurrently with training.
 
 Start with `averager`, which has the course of an exchange. `matchmaker` chooses the next partner, `pacing` the time and
-the size, and `protocol` and `codec` define what is sent. `clipping` and `trust` limit what a delta can do.
+the size, and `protocol` and `codec` define what is sent. `gate` decides which partners are refused.
 """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from functools import partial
 from statistics import median_low
 from typing import NamedTuple
@@ -15,10 +15,9 @@ from peer.averaging.open_exchanges import BUSY, OpenExchanges
 from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.pacing import Pacer
 from peer.averaging.partners import LONGEST_REST_S
-from peer.averaging.reports import Report, find_suspects, median_report
+from peer.averaging.reports import Report, median_report
 from peer.errors import Refusal
 from peer.membership.member_list import MemberList
-from peer.net.records.liveness import is_fresh
 from peer.net.records.summary import StateSummary
 from peer.net.records.token_count import partner_pull
 from peer.net.wire.peer_pb2 import Offer
@@ -54,7 +53,6 @@ members that have been served in the same period, because those that have left w
 
 NO_BUDGET = Refusal("budget", "no bandwidth to spare; retry later")
 CROWDED = Refusal("busy", "the offered slices are in too many other exchanges; retry later")
-SUSPECTED = Refusal("suspected", "this peer and several members find each other's deltas harmful; try another peer")
 
 
 class _Received(NamedTuple):
@@ -81,12 +79,10 @@ class Admission:
     def record_offer(self, partner: str, offer: Offer) -> None:
         """Record that an offer has arrived, whether or not it is valid."""
         self._stats.table.touch(partner)
-        self._stats.trust.record_offer(partner)
         self._initiators.append(partner)
 
-    def observe(self) -> Collection[str]:
-        """Return the ids of the members that are declined as harmful. Only an auxiliary peer declines any."""
-        return ()
+    def observe(self) -> None:
+        """Draw conclusions from the recent offers. Only an auxiliary peer has any to draw."""
 
     def choose_slices(self, partner: str, offer: Offer) -> Sequence[int] | Refusal:
         """Return the slices to accept, or the reason for declining all of them."""
@@ -136,13 +132,13 @@ class Admission:
     def _is_early(self, partner: str, offer: Offer) -> bool:
         """Return whether a partner's turn has not come yet, in which case it is served only from spare bandwidth.
 
-        A partner with a lower work weight or less trust has to wait longer for its turn. Work weights are ignored
+        A partner with a lower work weight has to wait longer for its turn. Work weights are ignored
         during the final averaging, because slow peers need it as much as fast ones.
         """
         ratio = self._replica.cap_weight(offer.summary.work_weight) / self._replica.work_weight
         if self._replica.status.has_run_ended:
             ratio = 1.0
-        weight = min(1.0, self._stats.relative_weight(partner, ratio))
+        weight = min(1.0, ratio)
         turns = min(MAX_TURNS, len(self._members.live) // 2, self._stats.counts.exchanges)
         return round(weight * self._stats.table.exchanges_since(partner)) < turns
 
@@ -157,7 +153,6 @@ class AuxiliaryAdmission(Admission):
     ) -> None:
         super().__init__(members, replica, stats, exchanges, pacer)
         self._reports = FIFOCache[str, _Received](MAX_REPORTS)
-        self._suspects: set[str] = set()
         self._period_end_s = runtime.monotonic()
 
     def record_offer(self, partner: str, offer: Offer) -> None:
@@ -175,26 +170,19 @@ class AuxiliaryAdmission(Admission):
                     Report.of(offer, summary), replica.status.revision, runtime.monotonic()
                 )
 
-    def observe(self) -> Collection[str]:
-        """Pass the median report on to the replica, and return the ids of the members that are declined as harmful."""
-        members = self._members
+    def observe(self) -> None:
+        """Pass the median report on to the replica."""
         replica = self._replica
-        online = {each.peer_id for each in members.trainers if is_fresh(each, members.now())}
-        reports = {name: each for name, each in self._reports.items() if name in online}
-        self._suspects = find_suspects({name: each.report.accused for name, each in reports.items()}, members.count)
         revision = replica.status.revision
-        current = [each for name, each in self._find_current_reports().items() if name not in self._suspects]
+        current = list(self._find_current_reports().values())
         current.sort(key=lambda each: each.time_s)  # Otherwise, the members that have joined last would decide alone.
         if recent := [each.report for each in current if each.revision == revision]:
             median = median_report(recent[-RECENT_REPORTS:])
             replica.queue.send("report", partial(self._follow_report, median, len(recent), revision))
-        return self._suspects
 
     def choose_slices(self, partner: str, offer: Offer) -> Sequence[int] | Refusal:
         """Return the slices to accept, or the reason for declining all of them."""
         exchanges = self._exchanges
-        if partner in self._suspects:
-            return SUSPECTED
         if not (count := min(offer.max_slices, self._pacer.slices_to_accept(False))) or self._is_greedy(partner):
             return NO_BUDGET
         if exchanges.is_busy or exchanges.jobs >= self._replica.max_jobs:
@@ -237,7 +225,7 @@ class AuxiliaryAdmission(Admission):
             self._replica.follow_momentum(report.lag_s)
 
     def _is_greedy(self, partner: str) -> bool:
-        """Return whether a partner has had far more than its share, which would give it too much influence."""
+        """Return whether a partner has had far more than its share, which would leave the others too little."""
         table = self._stats.table
         if (now_s := runtime.monotonic()) >= self._period_end_s:
             self._period_end_s = now_s + SHARE_PERIOD_S

@@ -7,7 +7,8 @@ Either both sides of an exchange apply the same delta with opposite signs, or ne
     `Matchmaker`      to whom it goes
     `Admission`       which of the offered slices the responder accepts
     `ExchangeDriver`  sends and receives the encoded weights
-    `DeltaQueue`      clips the delta, scales it by the trust in the partner, and queues it for the training thread
+    `Gate`            whether the partner or its delta is refused, before either side has committed
+    `DeltaQueue`      queues the delta for the training thread
 """
 
 from __future__ import annotations
@@ -15,10 +16,9 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from statistics import fmean
 
 from cachetools import FIFOCache
 
@@ -26,9 +26,9 @@ from peer.averaging.admission import CROWDED, Admission, AuxiliaryAdmission
 from peer.averaging.codec import ONE_BIT_RATIO
 from peer.averaging.delta import ExchangeLayout, SlicedModel
 from peer.averaging.delta_queue import DeltaQueue
-from peer.averaging.divergence import estimate_divergence
 from peer.averaging.exchange import LEAVING, Exchange
 from peer.averaging.exchange_driver import INTERNAL_ERROR, ROUND_TRIPS, ExchangeDriver
+from peer.averaging.gate import HARMFUL, Gate
 from peer.averaging.matchmaker import Matchmaker
 from peer.averaging.negotiation import (
     EXCHANGE_ID_BYTES,
@@ -38,7 +38,6 @@ from peer.averaging.negotiation import (
     choose_slices,
     should_swap,
 )
-from peer.averaging.neighbors import DEGREE
 from peer.averaging.observer import OBSERVE_S, SwarmObserver
 from peer.averaging.open_exchanges import BUSY, OpenExchanges
 from peer.averaging.outcomes import ANSWER_S, TRANSIENT, Counts, ExchangeStats, outcome_message, query_outcome
@@ -46,19 +45,16 @@ from peer.averaging.pacing import BandwidthBudget, Pacer, Pacers
 from peer.averaging.partners import PartnerTable
 from peer.averaging.projection import ProjectedModel
 from peer.averaging.protocol import ExchangeProtocol
-from peer.averaging.score import Effect
-from peer.averaging.trust import PartnerTrust
 from peer.errors import ProtocolError, Refusal, RelayBusy, Unreachable
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream
 from peer.net.ledbat import Bandwidth
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary
-from peer.net.records.token_count import partner_pull
+from peer.net.records.token_count import bound_weight, partner_pull
 from peer.net.records.work_counter import WorkCounter
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Abort, Answer, Inquiry, Message, Offer
-from peer.replica.auxiliary import auxiliary_weight
 from peer.replica.replica import Replica
 from peer.replica.state import shapes_of
 from peer.replica.weights_view import WeightsView
@@ -88,12 +84,6 @@ IDLE_TIMEOUT_S = 5.0
 
 TIMED_EXCHANGES = 8
 """Number of recent exchanges from which a peer estimates the compute time that it announces."""
-
-AUXILIARY_WEIGHT_SLACK = 2.0
-"""Factor by which the work weight that an auxiliary peer claims may exceed the one that a member computes for it.
-
-Both derive the weight from the members' records, but read them at different times, so their results can differ.
-"""
 
 MIN_HELD_SLICES = 4
 """Minimum number of slices that an unanswered offer reserves. Above that, it reserves twice as many as it asks for."""
@@ -160,9 +150,9 @@ class Averager:
         self._stats = ExchangeStats(events)
         self._errors = ErrorAlarm(events)
         self._outcomes = FIFOCache[bytes, bool](MAX_OUTCOMES)
-        self._deltas = DeltaQueue(replica, self._stats, self._model.count, random.Random(runtime.rng().randbytes(16)))
+        self._deltas = DeltaQueue(replica, self.gate, self._model.count, random.Random(runtime.rng().randbytes(16)))
         generator = random.Random(members.peer_id)
-        self._open = OpenExchanges(members, replica, self.trust, self._deltas, self._model.count, generator)
+        self._open = OpenExchanges(members, replica, self._deltas, self._model.count, generator)
         self.matchmaker = Matchmaker(members, replica, self._stats, self._open, generator)
         admission = AuxiliaryAdmission if replica.is_auxiliary else Admission
         self._admission = admission(members, replica, self._stats, self._open, self.pacer)
@@ -185,7 +175,7 @@ class Averager:
         """
         self._leaving = False
         self._has_left = False
-        async with background(self._observer.run(self._find_suspects)), task_group() as offers:
+        async with background(self._observer.run(self._observe)), task_group() as offers:
             try:
                 while self._deltas.fault is None:
                     if isinstance(partner := self._next_partner(), Member):
@@ -230,7 +220,7 @@ class Averager:
 
     def _advance(self) -> None:
         """Refill the token bucket, and take note of what has happened since the last call."""
-        self._deltas.update_trust()
+        self._update_gate()
         self.table.advance(runtime.uptime())
         self._open.evict_stalled()
         available, capacity = self._members.network.bandwidth
@@ -239,9 +229,14 @@ class Averager:
         are_local = [self.table.get(each.peer_id).is_local for each in self._members.live]
         self._pacers.advance(runtime.monotonic(), self.interval_s, are_local)
 
-    def _find_suspects(self) -> Collection[str]:
-        self._deltas.update_trust()
-        return self._admission.observe()
+    def _observe(self) -> None:
+        self._update_gate()
+        self._admission.observe()
+
+    def _update_gate(self) -> None:
+        status = self._replica.status
+        self.gate.advance(status.round, status.revision, set(self._members.quorum.absent))
+        self._deltas.update_scores()
 
     async def _end_open_exchanges(self) -> None:
         self._leaving = True
@@ -365,7 +360,6 @@ class Averager:
         if exchange.is_auxiliary:
             offer.one_bit = pacer.download_allowance >= ONE_BIT_RATIO * pacer.allowance
             offer.lag_s = self._replica.outer.lag_steps * self._replica.status.step_s
-            offer.accused.extend([each for each in self.trust.accused if not self._members.is_auxiliary(each)][:DEGREE])
         return offer
 
     def _read_answer(self, exchange: Exchange, offer: Offer, answer: Answer) -> None:
@@ -460,6 +454,8 @@ class Averager:
             return Refusal("self", "the offer uses this peer's own id; give each daemon a separate home folder")
         if self.table.is_banned(partner, runtime.monotonic()):
             return Refusal("banned", "temporarily banned after too many refused deltas; try another peer")
+        if self.gate.is_harmful(partner):
+            return HARMFUL
         if offer.exchange_id in self._outcomes or any(each.exchange_id == offer.exchange_id for each in self._open):
             return Refusal("replayed", "this exchange id has already been used; generate a new one")
         return check_offer(offer, self._run.run_id, own, self._run.exchange.max_lag, self._model.count)
@@ -475,18 +471,22 @@ class Averager:
 
     def _begin(self, exchange: Exchange, answer: Answer, own_weight: float, claimed_weight: float) -> ExchangeProtocol:
         """Start the protocol of an accepted exchange, and return it."""
-        exchange.partner_weight = self._cap_weight(exchange, claimed_weight)
-        exchange.pull = partner_pull(own_weight, exchange.partner_weight)
+        # An auxiliary peer has no training speed, and is meant to be heavier than any member.
+        weight = bound_weight(claimed_weight) if exchange.is_auxiliary else self._replica.cap_weight(claimed_weight)
+        exchange.pull = partner_pull(own_weight, weight)
         exchange.slices = slices = list(answer.slices)
         exchange.revision = self._replica.status.revision
         layout = self._model.layout(slices, answer.one_bit)
-        exchange.size = layout.sizes.total()
-        exchange.sweeps = layout.sizes.total() / sum(self._model.sizes.values())
+        exchange.sweeps = sum(layout.parameters.values()) / max(1, self._model.parameters)
+        if not self._run.exchange.non_iid:
+            ratio = 1.0 if exchange.is_auxiliary or self._replica.is_auxiliary else weight / bound_weight(own_weight)
+            is_sole = len(self._members.live) < 2
+            exchange.max_divergence = self.gate.max_divergence(exchange.partner, layout.parameters, ratio, is_sole)
         exchange.projections = groups = list(answer.projections)
         layout = ExchangeLayout([*layout.batches, *self._projected.batches(groups, self._replica.bases.current)])
         is_initiator = exchange.role == "initiator"
         exchange.protocol = ExchangeProtocol(
-            is_initiator, layout, exchange.exchange_id, exchange.check_norm, answer.swapped
+            is_initiator, layout, exchange.exchange_id, exchange.check_delta, answer.swapped
         )
         exchange.protocol.own_work = self._replica.state.counter.select(slices, self._model.count)
         exchange.is_encoder = exchange.protocol.is_encoder
@@ -495,19 +495,6 @@ class Averager:
         self._reserve(exchange, len(slices) * slice_bytes)
         self._open.hold(exchange)
         return exchange.protocol
-
-    def _cap_weight(self, exchange: Exchange, claimed: float) -> float:
-        """Return the partner's work weight, which is the claimed one limited to a plausible value.
-
-        An auxiliary peer has no training speed, so its limit is computed from the work weights of the members.
-        """
-        replica = self._replica
-        if not exchange.is_auxiliary:
-            return replica.cap_weight(claimed)
-        others = [replica.cap_weight(each.summary.work_weight) for each in self._members.trainers]
-        weights = [replica.work_weight, *others]
-        total = (self._members.count + 1) * fmean(weights)
-        return min(claimed, AUXILIARY_WEIGHT_SLACK * auxiliary_weight(total, max(weights)))
 
     async def _run_protocol(self, exchange: Exchange, stream: Stream) -> None:
         protocol = exchange.protocol
@@ -557,6 +544,8 @@ class Averager:
             self._slice_s.append(exchange.driver.compute_s / len(exchange.slices))
         if exchange.role == "responder":
             self._outcomes[exchange.exchange_id] = exchange.applied
+        if exchange.divergence is not None:
+            self.gate.record_divergences(exchange.partner, exchange.divergences, exchange.is_far)
         if not exchange.applied:
             self._record_failure(exchange, exchange.refusal())
         elif self._has_left:
@@ -573,11 +562,8 @@ class Averager:
             self._deltas.record_result(done, exchange)
             self._changed.notify()
 
-        exchange.divergence = estimate_divergence(exchange.delta.distance, exchange.sweeps, exchange.model_norm)
-        self._deltas.forget(set(self._members.quorum.absent))
         asyncio.wrap_future(self._deltas.add(exchange)).add_done_callback(record_result)
-        is_trusted = self.trust.is_trusted(exchange.partner)
-        self._observer.sweeps.record(len(exchange.slices) if is_trusted else 0, runtime.monotonic())
+        self._observer.sweeps.record(len(exchange.slices), runtime.monotonic())
         event = exchange.event(self._replica.status.round, self._capacity, self.pacer.allowance)
         self._stats.done(event)
         self.table.touch(exchange.partner).is_local = exchange.is_local
@@ -592,11 +578,9 @@ class Averager:
         else:
             self._stats.failed(exchange, refusal)
         if exchange.is_wasted_by_partner:
-            # The failed exchange counts as the partner's turn and as a delta without benefit, so that a partner cannot
-            # occupy this peer for free by letting exchanges fail.
+            # The failed exchange counts as the partner's turn, so that a partner that keeps failing cannot occupy this
+            # peer.
             self.table.record_exchange(exchange.partner)
-            wasted = Effect(0.0, exchange.sweeps, exchange.pull, self._replica.status.step)
-            self.trust.record_effect(exchange.partner, wasted)
 
     # ------------------------------------------------------------------ time and bandwidth
 
@@ -650,9 +634,18 @@ class Averager:
         return self._stats.counts
 
     @property
-    def trust(self) -> PartnerTrust:
-        """The trust in each partner."""
-        return self._stats.trust
+    def gate(self) -> Gate:
+        """Decides which partners are refused."""
+        return self._stats.gate
+
+    @property
+    def has_strayed(self) -> bool:
+        """Whether this peer and most of its recent partners refuse each other as too far away or harmful.
+
+        Averaging cannot bring such a peer back, so it has to download the state. The evidence is dropped whenever
+        `ReplicaStatus.revision` changes. With a sole partner, there is no majority, and the result is always False.
+        """
+        return self.gate.has_strayed(self._replica.status.revision, len(self._members.live))
 
     @property
     def table(self) -> PartnerTable:

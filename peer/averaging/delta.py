@@ -19,7 +19,7 @@ from torch import Tensor
 
 from peer.averaging.codec import CODECS, ONE_BIT_CODECS, Buffer, Codec, Shape
 from peer.averaging.slices import Piece, partition
-from peer.replica.buffer_roles import is_statistic
+from peer.replica.buffer_roles import is_statistic, norm_of_parameters
 from peer.replica.scratch import Scratch
 from peer.replica.state import Tensors, is_out_of_memory
 
@@ -102,6 +102,11 @@ class ExchangeLayout:
         return ExchangeLayout([batch for batch in self.batches if not batch.is_projected])
 
     @cached_property
+    def parameters(self) -> dict[str, int]:
+        """Number of elements in the slices for each tensor that is not a running statistic."""
+        return {name: size for name, size in self.sliced.sizes.items() if not is_statistic(name)}
+
+    @cached_property
     def leg_bytes(self) -> tuple[int, ...]:
         """Size of each of the three legs in bytes."""
         return tuple(map(sum, zip(*(batch.leg_bytes for batch in self.batches), strict=True)))
@@ -128,6 +133,7 @@ class SlicedModel:
     Attributes:
         count: Number of slices.
         sizes: Number of elements in each tensor, keyed by name.
+        parameters: Number of elements that are not running statistics.
         slice_bytes: Mean number of bytes that each peer uploads to exchange one slice.
     """
 
@@ -136,6 +142,7 @@ class SlicedModel:
         self._slices = partition(shapes)
         self.count = len(self._slices)
         self.sizes = {name: math.prod(shape) for name, shape in shapes.items()}
+        self.parameters = sum(size for name, size in self.sizes.items() if not is_statistic(name))
         self.slice_bytes = sum(self.layout(range(self.count)).leg_bytes) / 2 / self.count
 
     def layout(self, slices: Sequence[int], is_one_bit: bool = False) -> ExchangeLayout:
@@ -155,7 +162,7 @@ class SlicedModel:
 class DeltaSample:
     """A random subset of the batches of a decoded delta, which is kept to measure the delta's effect on the loss.
 
-    It has at most `MAX_SAMPLE` elements of the slices, and as many of the projections. `Delta.add_` fills it.
+    It has at most `MAX_SAMPLE` elements of the slices. `Delta.add_` fills it.
 
     Args:
         layout: The layout of the delta.
@@ -164,35 +171,25 @@ class DeltaSample:
 
     def __init__(self, layout: ExchangeLayout, order: Sequence[int]) -> None:
         self._rows: list[tuple[Batch, Tensor]] = []
-        self._chosen: set[int] = set()
-        self._scales: dict[bool, float] = {}
-        for is_projected in (False, True):
-            indices = [index for index in order if layout.batches[index].is_projected == is_projected]
-            totals = accumulate(math.prod(layout.batches[index].shape) for index in indices)
-            count = sum(total <= MAX_SAMPLE for total in totals)
-            self._chosen.update(indices[:count])
-            self._scales[is_projected] = len(indices) / max(1, count)
+        indices = [index for index in order if not layout.batches[index].is_projected]
+        totals = accumulate(math.prod(layout.batches[index].shape) for index in indices)
+        self._chosen = set(indices[: sum(total <= MAX_SAMPLE for total in totals)])
+        self._scale = len(indices) / max(1, len(self._chosen))
 
     def keep(self, index: int, batch: Batch, rows: Tensor) -> None:
         """Store the decoded rows of the layout's batch at `index`, if that batch has been chosen."""
         if index in self._chosen:
             self._rows.append((batch, rows))
 
-    def slope(self, weights: Tensors, is_projected: bool = False) -> float:
-        """Estimate the dot product of the weights' gradients and the delta's slices, or its projected part.
-
-        Returns NaN if there are no gradients.
-        """
-        if not (scale := self._scales[is_projected]):
-            return 0.0
+    def slope(self, weights: Tensors) -> float:
+        """Estimate the dot product of the weights' gradients and the delta's slices. Without gradients, it is NaN."""
         products = [
             torch.dot(row, batch.read_piece(index, gradient.contiguous()).flatten())
             for batch, rows in self._rows
-            if batch.is_projected == is_projected
             for index, row in enumerate(rows)
             if (gradient := weights[batch.pieces[index].name].grad) is not None and not gradient.is_sparse
         ]
-        return scale * float(torch.stack(products).sum().detach()) if products else math.nan
+        return self._scale * float(torch.stack(products).sum().detach()) if products else math.nan
 
 
 class Delta:
@@ -207,7 +204,7 @@ class Delta:
 
     Attributes:
         norms: L2 norm of the delta for each of the `Batch.keys`.
-        distance: Estimated L2 distance between the two peers' weights on the exchanged slices.
+        distances: Estimated L2 distance between the two peers on the exchanged slices, for each parameter.
 
     Raises:
         ProtocolError: If `reply` contains an invalid value.
@@ -217,16 +214,15 @@ class Delta:
         self.layout = layout
         self._reply = reply
         self._seed = seed
-        self._factors: Mapping[str, float] = {}
         self._sample: DeltaSample | None = None
         self._decoded: dict[int, Tensor] = {}
         self.norms = dict.fromkeys(layout.sizes, 0.0)
-        self.distance = 0.0
+        self.distances = dict.fromkeys(layout.parameters, 0.0)
         for batch, part in layout.split(3, reply):
             for key, norm in zip(batch.keys, batch.codec.norms(part, batch.shape), strict=True):
                 self.norms[key] = math.hypot(self.norms[key], norm)
-                if not batch.is_projected:
-                    self.distance = math.hypot(self.distance, norm / math.sqrt(batch.codec.captured))
+                if not (batch.is_projected or is_statistic(key)):
+                    self.distances[key] = math.hypot(self.distances[key], norm / math.sqrt(batch.codec.captured))
 
     @property
     def numel(self) -> int:
@@ -234,13 +230,14 @@ class Delta:
         return self.layout.sliced.sizes.total()
 
     @property
-    def norm(self) -> float:
-        """L2 norm of the delta."""
-        return math.hypot(*self.norms.values())
+    def distance(self) -> float:
+        """Estimated L2 distance between the two peers' parameters on the exchanged slices."""
+        return math.hypot(*self.distances.values())
 
-    def scale_(self, factors: Mapping[str, float]) -> None:
-        """Multiply tensors of the delta by the given factors, keyed by name. `norms` and `distance` do not change."""
-        self._factors = {name: factor for name, factor in factors.items() if factor != 1}
+    @property
+    def norm(self) -> float:
+        """L2 norm of the delta of the parameters, or NaN if any part of the delta is not finite."""
+        return norm_of_parameters(self.norms)
 
     def take_sample(self, order: Sequence[int]) -> DeltaSample:
         """Return a `DeltaSample` that the next call to `add_` fills."""
@@ -275,7 +272,4 @@ class Delta:
     def _decode(self, number: int, batch: Batch, part: Buffer, device: torch.device) -> Tensor:
         if (rows := self._decoded.pop(number, None)) is None:
             rows = batch.codec.decode(part, batch.shape, self._seed, device)
-        for index, key in enumerate(batch.keys):
-            if key in self._factors:
-                rows[index].mul_(self._factors[key])
         return rows

@@ -5,7 +5,9 @@
 The quantity ½ ‖w_a − w_b‖² is the sample variance of two models around their mean. In a swarm of n peers, the root mean
 square divergence over all pairs is √(n / (n − 1)) times the peers' relative distance from the mean model.
 
-The slices of an exchange are a sample of the model, so the distance is extrapolated from the norm of the delta.
+Only parameters count, because running statistics can be far larger. The slices of an exchange are a sample of the
+model, so the distance is extrapolated from the norm of the delta.
+
 `DivergenceMonitor` provides the median that the step size follows (see `peer.replica.outer_rule`), and raises an
 alarm when the models are too far apart for their average to be useful.
 """
@@ -23,8 +25,8 @@ def estimate_divergence(distance: float, fraction: float, model_norm: float) -> 
 
     Args:
         distance: L2 distance between the models on the exchanged slices.
-        fraction: Fraction of the model's elements that these slices contain.
-        model_norm: L2 norm of this peer's weights.
+        fraction: Fraction of the model's parameters that these slices contain.
+        model_norm: L2 norm of this peer's parameters.
     """
     return distance / math.sqrt(2 * fraction) / model_norm if model_norm else 0.0
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from peer import events
 from peer.averaging.delta import Delta
+from peer.averaging.divergence import estimate_divergence
 from peer.averaging.exchange_driver import ExchangeDriver
 from peer.averaging.negotiation import check_norm
 from peer.averaging.protocol import ExchangeProtocol, ExchangeState
@@ -30,8 +31,7 @@ class Exchange:
         slices: The slices that this exchange reserves, so that no other exchange uses them. These are some of the
             offered slices until the offer is answered, and the accepted slices afterward.
         projections: The same for the groups of projected matrices (see `peer.averaging.projection`).
-        sweeps: Fraction of the model that the agreed slices contain.
-        size: Number of weights that the agreed slices contain.
+        sweeps: Fraction of the model's parameters that the agreed slices contain.
         revision: The revision of the state that the delta is computed for (see `ReplicaStatus.revision`).
         reserved_bytes: Tokens taken from the bucket in advance.
         held_until_s: Time at which the slices become available to other exchanges, even if this one has not ended.
@@ -39,13 +39,14 @@ class Exchange:
         protocol: The state machine, or None until the offer has been accepted.
         declined: The partner's refusal of the offer. No new offer is sent for `retry_after_s` seconds.
         failed: The reason for the failure, if the exchange failed before its protocol started.
-        model_norm: L2 norm of this peer's weights.
+        model_norm: L2 norm of this peer's parameters.
         record_expires_s: Expiry time of the record used to dial the partner, or 0 if this peer is the responder.
-        partner_weight: The partner's work weight.
         pull: The fraction of the way that this peer moves toward its partner (see `peer.net.records.token_count`).
         is_encoder: See `ExchangeProtocol.is_encoder`.
-        trust: Factor by which this peer scales the delta (see `peer.averaging.trust`). Set when the exchange ends.
-        divergence: See `peer.averaging.divergence`. Set when the exchange ends.
+        max_divergence: The divergence above which this peer refuses the delta (see `peer.averaging.gate`).
+        divergence: The divergence that the delta shows. It is None if the delta is unknown, invalid, or has no
+            parameters.
+        divergences: The same for each parameter, extrapolated as if the whole model diverged like it.
         bytes: Number of bytes sent and received. Set when the exchange ends.
     """
 
@@ -58,7 +59,6 @@ class Exchange:
     slices: Sequence[int] = ()
     projections: Sequence[int] = ()
     sweeps: float = 0.0
-    size: int = 0
     revision: int = 0
     reserved_bytes: float = 0.0
     held_until_s: float = math.inf
@@ -73,11 +73,11 @@ class Exchange:
     failed: Refusal | None = None
     model_norm: float = 0.0
     record_expires_s: float = 0.0
-    partner_weight: float = 1.0
     pull: float = 0.5
     is_encoder: bool = False
-    trust: float = 1.0
-    divergence: float = 0.0
+    max_divergence: float = math.inf
+    divergence: float | None = None
+    divergences: dict[str, float] = field(default_factory=dict)
     bytes: tuple[int, int] = (0, 0)
 
     @property
@@ -122,12 +122,29 @@ class Exchange:
 
     @property
     def factor(self) -> float:
-        """The multiple of the clipped delta that this peer adds to its weights."""
-        return self.sign * self.pull * self.trust
+        """The multiple of the delta that this peer adds to its weights."""
+        return self.sign * self.pull
 
-    def check_norm(self, norm: float) -> Refusal | None:
-        """Return a refusal if the given delta norm is unacceptable, or None otherwise."""
-        return check_norm(norm, self.model_norm, self.size)
+    @property
+    def is_far(self) -> bool:
+        """Whether this peer refuses the delta because the partner is too far away."""
+        return self.divergence is not None and self.divergence > self.max_divergence
+
+    def check_delta(self, delta: Delta) -> Refusal | None:
+        """Measure the divergence that a delta shows, and return a refusal if neither side may apply the delta."""
+        sizes = delta.layout.parameters
+        size = sum(sizes.values())
+        if refusal := check_norm(delta.norm, self.model_norm, size):
+            return refusal
+        if sizes:
+            self.divergences = {
+                name: estimate_divergence(distance, self.sweeps * sizes[name] / size, self.model_norm)
+                for name, distance in delta.distances.items()
+            }
+            self.divergence = estimate_divergence(delta.distance, self.sweeps, self.model_norm)
+        if self.is_far:
+            return Refusal("far", f"the weights diverge by {self.divergence:.0%}, far more than with other partners")
+        return None
 
     def mark_lost(self, reason: str, detail: str) -> None:
         """End the exchange after a lost connection or a protocol violation."""

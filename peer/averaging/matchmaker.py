@@ -26,7 +26,7 @@ from peer.system import runtime
 LIMITED_SHARE, AMPLE_SHARE = 0.9, 0.1
 """Fraction of its upload that a peer spends on auxiliary peers, if its upload is the limit and if it is not.
 
-The rest goes to its neighbors. This keeps their trust scores up to date, and lets averaging continue if an auxiliary
+The rest goes to its neighbors. This keeps their scores up to date, and lets averaging continue if an auxiliary
 peer fails.
 """
 
@@ -74,8 +74,7 @@ class Matchmaker:
         neighbors = self._filter_by_locality(self._select_neighbors(own, max_lag), is_local)
         if not (auxiliaries := self._filter_by_locality(self._members.auxiliaries, is_local)):
             return self._choose_among(neighbors, own, max_lag)
-        is_trusted = any(self._stats.trust.is_trusted(each.peer_id) for each in auxiliaries)
-        share = LIMITED_SHARE if pacer.is_upload_limited and is_trusted else AMPLE_SHARE
+        share = LIMITED_SHARE if pacer.is_upload_limited else AMPLE_SHARE
         # The history is cleared when the share falls. Otherwise, the auxiliary peers would appear to have had far too
         # much, and would get no exchanges for many rounds.
         if share < self._share:
@@ -134,13 +133,13 @@ class Matchmaker:
     def _preference(self, own: StateSummary, member: Member) -> float:
         """Return what an exchange with a member is worth, relative to one with an equal peer.
 
-        The value grows with the member's work weight, the trust in it, and its rate of sweeps. A partner that completes
+        The value grows with the member's work weight and its rate of sweeps. A partner that completes
         sweeps faster is closer to the swarm's mean, and passes this peer's work on to others sooner.
         """
         mixing = self._replica.sweep_s / member.claims.sweep_s if member.claims.sweep_s else 1.0
         mixing = min(mixing, MAX_PREFERENCE) if mixing < math.inf else 1.0
         weight = self._replica.cap_weight(member.claims.state.work_weight)
-        return mixing * self._stats.relative_weight(member.peer_id, weight / own.work_weight)
+        return mixing * min(weight / own.work_weight, MAX_PREFERENCE)
 
     def _select_neighbors(self, own: StateSummary, max_lag: int) -> list[Member]:
         """Update the neighbors and return their records.
@@ -157,7 +156,7 @@ class Matchmaker:
             if record and (abs(record.round - own.round) > max_lag or check_partner(own, record.summary)):
                 return False
             has_failed = self._table.backoff(peer_id).failures or self._members.check_access(peer_id)
-            return self._stats.trust.is_trusted(peer_id) and not has_failed
+            return not (has_failed or self._stats.gate.is_harmful(peer_id))
 
         return [
             each if each.peer_id in live else each.with_summary(replace(own, work_weight=each.summary.work_weight))
@@ -171,5 +170,7 @@ class Matchmaker:
         if is_reachable and not member.is_dialed and self._table.get(partner).is_relayed:
             # This peer can reach the partner only through a relay, whereas the partner can dial it directly. It
             # therefore leaves the offers to the partner.
+            return False
+        if self._stats.gate.is_harmful(partner):
             return False
         return not exchanges.unanswered(partner) and exchanges.slice_quota(partner, list(exchanges)) > 0

@@ -124,8 +124,8 @@ def check_norm(norm: float, model_norm: float, size: int = 0) -> Refusal | None:
 
     The reason is "non-finite" if either norm is NaN or infinite. The reason is "proportion" if `norm` exceeds twice
     `model_norm`, which is the maximum distance between two models of that norm. The limit is at least 2 √`size`,
-    because a model that is initialized with zeros would otherwise refuse every delta. Smaller deltas are limited by
-    `peer.averaging.clipping`.
+    because a model that is initialized with zeros would otherwise refuse every delta. `peer.averaging.gate` sets a
+    closer limit.
     """
     if not (math.isfinite(norm) and math.isfinite(model_norm)):
         return Refusal("non-finite", "the delta contains NaN or infinity; it was discarded")

@@ -1,9 +1,9 @@
 """The few peers to which a peer offers its exchanges, as in the mesh of GossipSub v1.1 (arXiv:2007.02754).
 
 Ten fixed neighbors mix the weights about as well as random partners do, and a peer exchanges with each of them often
-enough to measure whether it can be trusted. A peer chooses at least half of its neighbors itself, at random, so that
+enough to measure whether it is harmful. A peer chooses at least half of its neighbors itself, at random, so that
 attackers cannot take all the places (an eclipse attack). The rest are peers that have chosen it. A neighbor is replaced
-once it has left, fails, or is distrusted.
+once it has left, fails, or is refused.
 """
 
 from __future__ import annotations

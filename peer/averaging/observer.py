@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from functools import partial
 
 from peer.averaging.outcomes import ExchangeStats
@@ -19,12 +19,8 @@ from peer.system.units import duration, rate
 OBSERVE_S = 1.0
 """Interval at which the replica is told about the swarm."""
 
-MIN_OWN_RATIO, MIN_LARGEST_RATIO = 0.5, 0.1
-"""Minimum work weight of a partner that is reported as harmful, relative to this peer's and to the largest one.
-
-An honest slow peer lags behind the fast ones, so its deltas may raise the loss. They are still discarded, but the alarm
-does not name that peer.
-"""
+SLOW_SWEEP_RATIO = 2.0
+"""A partner mixes slowly if its sweeps take this many times as long as this peer's."""
 
 LARGE_BATCH_RATIO = 1.5
 """A partner's batches count as large if they exceed this multiple of this peer's."""
@@ -57,30 +53,30 @@ class SwarmObserver:
         self._block_advice = block_advice
         self.sweeps = SweepTimer(pacers.main.slices, runtime.monotonic())
 
-    async def run(self, find_suspects: Callable[[], Collection[str]]) -> None:
+    async def run(self, update: Callable[[], None]) -> None:
         """Observe the swarm until cancelled, and check for problems once per round.
 
         Args:
-            find_suspects: Function that brings the scores up to date, and returns the ids of the members that are
-                declined as harmful.
+            update: Function that brings the scores and the reports up to date.
         """
         self.sweeps = SweepTimer(self._pacers.main.slices, runtime.monotonic())
         checked_round = self._replica.status.round
         while True:
-            suspects = find_suspects()
-            self._observe_swarm(suspects)
+            update()
+            self._observe_swarm()
             if (round := self._replica.status.round) != checked_round:
                 checked_round = round
                 self._check_upload()
                 self._check_partners()
             await asyncio.sleep(OBSERVE_S)
 
-    def _observe_swarm(self, suspects: Collection[str]) -> None:
-        """Send the current estimates to the replica. Distrusted peers count as idle."""
+    def _observe_swarm(self) -> None:
+        """Send the current estimates to the replica. Refused peers count as idle."""
         replica = self._replica
         members = self._members
         live = [each for each in members.trainers if members.is_possible(each.summary)]
-        idle = {each.peer_id for each in live if not self._stats.trust.is_trusted(each.peer_id)} | {*suspects}
+        gate = self._stats.gate
+        gate.trailing = {each.peer_id for each in live if self._is_trailing(each.claims)}
         status = replica.status
         # Other uploads on the same connection lower the allowance immediately, even if they are brief. The lower bound
         # of the estimate therefore ignores them, and they count only by delaying actual exchanges. The lowered
@@ -89,7 +85,7 @@ class SwarmObserver:
         sweep_s = self.sweeps.estimate(runtime.monotonic(), self._pacers.main.idle_sweep_s, min_idle_s)
         for pacer in self._pacers.active:
             pacer.useful_sweep_s = 0.0 if status.is_done else replica.useful_sweep_s
-        replica.queue.send("swarm", partial(replica.observe_swarm, live, members.count, idle))
+        replica.queue.send("swarm", partial(replica.observe_swarm, live, members.count, set(gate.faulty)))
         if self._run.exchange.per_round:
             replica.queue.send("mixing", partial(replica.observe_mixing, sweep_s, self._stats.divergence.median))
 
@@ -99,25 +95,18 @@ class SwarmObserver:
         # A peer can overstate its speed in its record, which sets the step size, or in its work weight.
         speeds = {each.peer_id: max(each.claims.tokens_per_s or 0.0, each.summary.work_weight**2) for each in trainers}
         outliers = {name for name, speed in speeds.items() if speed > REPORTED_EXCESS * replica.max_speed}
-        largest = max((replica.cap_weight(each.summary.work_weight) for each in trainers), default=0.0)
-        min_weight = max(MIN_OWN_RATIO * replica.work_weight, MIN_LARGEST_RATIO * largest)
-        trailing = {
-            each.peer_id
-            for each in trainers
-            if each.summary.work_weight < min_weight or self._takes_fewer_steps(each.claims)
-        }
         online = {each.peer_id for each in self._members.live}
-        harmful = online & self._stats.trust.distrusted - trailing
-        may_differ = harmful and not self._run.exchange.non_iid
+        may_differ = online & self._stats.gate.faulty.keys()
         advice = ". ".join(filter(None, [NON_IID_ADVICE if may_differ else "", self._block_advice]))
-        self._stats.report_distrusted(online, harmful, outliers, advice)
+        self._stats.report_distrusted(online, outliers, advice)
 
-    def _takes_fewer_steps(self, claims: Claims) -> bool:
-        """Return whether a partner has much larger batches than this peer, and takes fewer steps.
+    def _is_trailing(self, claims: Claims) -> bool:
+        """Return whether a partner lags behind although it is healthy, because it mixes slowly or takes few steps.
 
-        Larger batches do not make up for fewer steps while the gradients have little noise. Such a partner can
-        therefore lag behind although it is honest, and is not reported as harmful.
+        Larger batches do not make up for fewer steps while the gradients have little noise.
         """
+        if claims.sweep_s and claims.sweep_s > SLOW_SWEEP_RATIO * self._replica.sweep_s:
+            return True
         clock = self._replica.clock
         step_work = claims.step_work or 0.0
         step_s = step_work / (claims.tokens_per_s or math.inf)

@@ -18,7 +18,6 @@ from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.exchange import Exchange
 from peer.averaging.projection import GROUPS
 from peer.averaging.slices import SliceOrder
-from peer.averaging.trust import PartnerTrust
 from peer.errors import Refusal
 from peer.membership.member_list import MemberList
 from peer.replica.replica import Replica
@@ -70,18 +69,11 @@ class OpenExchanges:
     """
 
     def __init__(
-        self,
-        members: MemberList,
-        replica: Replica,
-        trust: PartnerTrust,
-        deltas: DeltaQueue,
-        slices: int,
-        generator: random.Random,
+        self, members: MemberList, replica: Replica, deltas: DeltaQueue, slices: int, generator: random.Random
     ) -> None:
         self.is_suspended = False
         self._members = members
         self._replica = replica
-        self._trust = trust
         self._deltas = deltas
         self._slices = slices
         self._max_open = MAX_AUXILIARY_OPEN if replica.is_auxiliary else MAX_OPEN
@@ -129,12 +121,10 @@ class OpenExchanges:
         return [each for each in self if each.partner == partner and each.protocol is None]
 
     def hold(self, exchange: Exchange) -> None:
-        """Record an accepted exchange in the order of slices, and reserve them if its partner is trusted."""
-        is_trusted = self._trust.is_trusted(exchange.partner)
-        hold_s = max(MIN_HOLD_S, self._replica.status.round_s) if is_trusted else 0.0
-        exchange.held_until_s = runtime.monotonic() + hold_s
-        self._order.record(exchange.partner, exchange.slices, is_trusted)
-        self._projection_order.record(exchange.partner, exchange.projections, is_trusted)
+        """Record an accepted exchange in the order of slices, and reserve them."""
+        exchange.held_until_s = runtime.monotonic() + max(MIN_HOLD_S, self._replica.status.round_s)
+        self._order.record(exchange.partner, exchange.slices)
+        self._projection_order.record(exchange.partner, exchange.projections)
 
     def evict_stalled(self) -> None:
         """If all slots are taken, abort the oldest exchange that no longer holds its slices."""

@@ -12,8 +12,8 @@ import tenacity
 from peer import events
 from peer.averaging.divergence import ALARM_ON, DivergenceMonitor
 from peer.averaging.exchange import Exchange
-from peer.averaging.partners import MAX_PREFERENCE, OFFENSES_UNTIL_BAN, PartnerTable
-from peer.averaging.trust import PartnerTrust
+from peer.averaging.gate import STRAY_REASONS, Gate
+from peer.averaging.partners import OFFENSES_UNTIL_BAN, PartnerTable
 from peer.errors import Refusal, Unreachable
 from peer.events import Alarm, Skip
 from peer.membership.member_list import MemberList
@@ -27,6 +27,12 @@ TRANSIENT = ("busy", "starting", "stopping", "budget")
 
 OFFENSES = ("malformed", "non-finite", "oversized", "proportion", "replayed")
 """Refusal reasons for which the partner is penalized more heavily than for a lost connection."""
+
+FAULTS = {
+    "far": "its weights are far from those of the other peers, so it is refused",
+    "harmful": "its deltas raise the training loss, so it is refused",
+}
+"""What an alarm says about a partner that `Gate.faulty` lists."""
 
 MAX_LISTED = 8
 """Maximum number of peers that an alarm names."""
@@ -67,7 +73,7 @@ class ExchangeStats:
         self.counts = Counts()
         self.table = PartnerTable()
         self.table.advance(runtime.uptime())
-        self.trust = PartnerTrust(self.table)
+        self.gate = Gate(self.table)
         self._log = events.write if events else lambda _: None
         self.now = now
         self.divergence = DivergenceMonitor()
@@ -81,10 +87,6 @@ class ExchangeStats:
         """The most frequent reason for which attempts have failed since the last exchange, if any."""
         return mode(reversed(self._refusals)) if self._refusals else None
 
-    def relative_weight(self, partner: str, ratio: float) -> float:
-        """Return the ratio of a partner's work weight to this peer's, capped and multiplied by the trust in it."""
-        return self.trust.trust(partner) * min(ratio, MAX_PREFERENCE)
-
     def done(self, exchange: events.ExchangeDone) -> None:
         """Record a completed exchange."""
         self._count(exchange.bytes_sent, exchange.bytes_received)
@@ -94,8 +96,9 @@ class ExchangeStats:
         self._no_partner_reason = ""
         self._log(exchange)
         self._refusals.clear()
-        is_counted = exchange.divergence is not None and self.trust.is_trusted(exchange.partner)
-        if is_counted and self.divergence.add(exchange.partner, exchange.divergence or 0.0, exchange.slices):
+        self.gate.record_outcome(exchange.partner, is_refused=False)
+        is_measured = exchange.divergence is not None
+        if is_measured and self.divergence.add(exchange.partner, exchange.divergence or 0.0, exchange.slices):
             warning = self.divergence.warning
             divergence = self.divergence.median or 0.0
             detail = warning or f"the divergence between peers has decreased to {divergence:.0%}"
@@ -133,21 +136,19 @@ class ExchangeStats:
             self._alarms ^= {what}
             self._log(Alarm(what, is_on, detail if is_on else f"the {what} alarm has been cleared"))
 
-    def report_distrusted(self, live: Set[str], harmful: Set[str], outliers: Set[str], advice: str) -> None:
-        """Raise, update or clear the alarm that lists the live partners that are distrusted or banned.
+    def report_distrusted(self, live: Set[str], outliers: Set[str], advice: str) -> None:
+        """Raise, update or clear the alarm that lists the live partners that are refused or banned.
 
-        The deltas of the `harmful` ones raise the loss, and the `outliers` claim speeds far above the run's bound.
+        The `outliers` claim speeds far above the run's bound.
         """
         too_fast = (
             "it claims to be far faster than the run allows (if it is, raise that with: peer run amend --max-speed)"
         )
         reasons = dict.fromkeys(outliers, too_fast)
-        reasons |= dict.fromkeys(harmful, "its deltas raise the training loss and are discarded")
+        reasons |= {partner: FAULTS[reason] for partner, reason in self.gate.faulty.items() if partner in live}
         for partner in live:
             if self.table.backoff(partner).offenses >= OFFENSES_UNTIL_BAN:
                 reasons[partner] = "it keeps sending invalid data and is banned"
-        if (stranger := self.trust.changing_identity) is not None:
-            reasons[stranger] = "it is one of many harmful new identities, which only an invitation-only run keeps out"
         if reasons != self._reported:
             self._reported = reasons
             self._log(Alarm("distrust", bool(reasons), _describe_distrust(reasons, advice)))
@@ -161,6 +162,8 @@ class ExchangeStats:
     ) -> None:
         """Record a refusal, and back off from the partner for a time that depends on how serious the reason is."""
         self._refusals.append(refusal)
+        if refusal.reason in STRAY_REASONS:
+            self.gate.record_outcome(partner, is_refused=True)
         if refusal.reason in TRANSIENT:
             self.table.record_busy(partner, self.now(), retry_after_s)
         elif refusal.reason in OFFENSES:

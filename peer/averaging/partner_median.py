@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Set
 from statistics import median_low
 
 MAX_PARTNERS = 9
@@ -15,7 +14,7 @@ MAX_AGE = 64
 class PartnerMedian:
     """The median of the latest measurement from each recent partner.
 
-    A dishonest minority cannot move it outside the range of the honest partners' measurements.
+    A faulty minority cannot move it outside the range of the other partners' measurements.
 
     Attributes:
         value: The lower median, or None before the first measurement.
@@ -34,7 +33,3 @@ class PartnerMedian:
         recent = list(self._votes.items())[-MAX_PARTNERS:]
         self._votes = {name: vote for name, vote in recent if vote[0] > self._count - MAX_AGE}
         self.value = median_low(value for _, value in self._votes.values())
-
-    def forget(self, partners: Set[str]) -> None:
-        """Remove the votes of some partners. `value` changes only with the next measurement."""
-        self._votes = {name: vote for name, vote in self._votes.items() if name not in partners}

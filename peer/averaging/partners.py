@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, ItemsView, Sequence, ValuesView
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 from peer.averaging.score import PartnerScore
@@ -80,7 +80,11 @@ class Partner:
     Attributes:
         contact_s: Time at which the row was last touched.
         backoff: Its recent failures and offenses.
-        score: The measured effect of its deltas, or None if none has been measured.
+        divergences: The divergence that its latest delta of each parameter has shown.
+        far_deltas: Number of its latest deltas that this peer has refused as too far (see `peer.averaging.gate`).
+        score: The measured effect of its deltas.
+        times_harmful: How often it has been found harmful.
+        harmful_rounds: The rounds in which it is refused for that reason.
         last_exchange: The 1-based index of the last exchange with it, or 0 if there was none.
         waiting_since: Number of exchanges that this peer had completed when the partner first became a neighbor.
         chosen_record: Its latest record, while it is a neighbor that this peer has chosen.
@@ -93,7 +97,11 @@ class Partner:
 
     contact_s: float = 0.0
     backoff: Backoff = Backoff()
-    score: PartnerScore | None = None
+    divergences: dict[str, float] = field(default_factory=dict)
+    far_deltas: int = 0
+    score: PartnerScore = field(default_factory=PartnerScore)
+    times_harmful: int = 0
+    harmful_rounds: range = range(0)
     last_exchange: int = 0
     waiting_since: int | None = None
     chosen_record: Member | None = None
@@ -109,8 +117,8 @@ class Partner:
 
     @property
     def is_established(self) -> bool:
-        """Whether the partner is a neighbor, has a score, or has been banned. Merely sending an offer is not enough."""
-        return self.is_neighbor or self.score is not None or self.backoff.offenses >= OFFENSES_UNTIL_BAN
+        """Whether the partner is a neighbor, or has been harmful or banned. Merely sending an offer is not enough."""
+        return self.is_neighbor or self.times_harmful > 0 or self.backoff.offenses >= OFFENSES_UNTIL_BAN
 
 
 class PartnerTable:
@@ -118,7 +126,7 @@ class PartnerTable:
 
     A row is forgotten as a whole, no matter which of the two peers was offline, so a partner that returns is treated as
     a stranger. A full table evicts the row with the oldest contact. Rows for which `Partner.is_established` is true are
-    evicted last, so that an attacker cannot erase scores by sending offers from many new identities.
+    evicted last, so that offers from many other peers do not erase them.
 
     Attributes:
         exchanges: Number of exchanges so far, including failed ones for which the partner is held responsible.

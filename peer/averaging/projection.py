@@ -56,8 +56,8 @@ class ProjectedBatch(Batch):
     def keys(self) -> list[str]:
         """See `Batch.keys`.
 
-        The names differ from those of the tensors, so that projections get their own clipping radii. The differences
-        within a basis are larger than those in a slice.
+        The names differ from those of the tensors, because the differences within a basis are larger than those in a
+        slice.
         """
         return [f"{piece.name} projected" for piece in self.pieces]
 

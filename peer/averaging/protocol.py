@@ -95,7 +95,7 @@ class ExchangeProtocol:
         is_initiator: Whether this peer offered the exchange.
         layout: The layout of the agreed slices.
         seed: The exchange id.
-        check_norm: Function that returns a refusal if the L2 norm of the delta is unacceptable.
+        check_delta: Function that returns a refusal if the delta is unacceptable. It is called before the commit.
         is_swapped: Whether the responder sends leg 2, and the initiator sends legs 1 and 3.
 
     Attributes:
@@ -117,7 +117,7 @@ class ExchangeProtocol:
         is_initiator: bool,
         layout: ExchangeLayout,
         seed: bytes,
-        check_norm: Callable[[float], Refusal | None],
+        check_delta: Callable[[Delta], Refusal | None],
         is_swapped: bool = False,
     ) -> None:
         self.is_encoder = is_initiator != is_swapped
@@ -133,7 +133,7 @@ class ExchangeProtocol:
         self.own_work = self.partner_work = WorkCounter()
         self._own_legs = (2,) if self.is_encoder else (1, 3)
         self._seed = seed
-        self._check_norm = check_norm
+        self._check_delta = check_delta
         # The legs that have been computed or fully received. A codec without a sketch starts with leg 2.
         self._legs: list[bytes | bytearray] = [] if layout.leg_bytes[0] else [b""]
         self._incoming = bytearray()
@@ -184,7 +184,7 @@ class ExchangeProtocol:
     def _add_leg(self, payload: bytes | bytearray) -> None:
         if self.legs == 2:
             delta = Delta(self.layout, payload, self._seed)
-            if (refusal := self._check_norm(delta.norm)) is not None:
+            if (refusal := self._check_delta(delta)) is not None:
                 raise ProtocolError(refusal.reason, refusal.detail)
             self.delta = delta
         self._legs.append(payload)

@@ -119,11 +119,7 @@ class SliceOrder:
         free = [index for index in self._stalest_first if index not in excluded]
         return sorted(free, key=lambda index: (exchanges[index], free.index(index) + jitter * self._random.random()))
 
-    def record(self, partner: str, slices: Sequence[int], is_trusted: bool = True) -> None:
-        """Record that an exchange has started.
-
-        The delta of a distrusted partner will mostly be discarded, so its slices keep their place for other partners.
-        """
+    def record(self, partner: str, slices: Sequence[int]) -> None:
+        """Record that an exchange has started."""
         self._exchanges.setdefault(partner, Counter()).update(slices)
-        if is_trusted:
-            self._stalest_first = [index for index in self._stalest_first if index not in slices] + list(slices)
+        self._stalest_first = [index for index in self._stalest_first if index not in slices] + list(slices)

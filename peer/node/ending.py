@@ -230,7 +230,6 @@ class Ending:
         elif not has_agreed(self._quorum, replica.summary, replica.status.origin):
             waiting_s = ABSENCE_S if self._absence_s else self._patience_s
             logger.info("the other peers are offline; waiting up to %s for them", duration(waiting_s))
-        self._averager.trust.forgive(replica.status.step)
         began_s = progress_s = runtime.monotonic()
         convergence = Convergence()
         first_round = replica.status.round

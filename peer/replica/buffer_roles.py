@@ -8,6 +8,7 @@ neither does an auxiliary peer. Peers that choose differently have different nam
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
@@ -35,6 +36,16 @@ def is_statistic(name: str) -> bool:
     These tensors have no gradients, so they get no outer momentum. They are also never compressed.
     """
     return name.endswith((*_RUNNING_STATISTICS, "@average"))
+
+
+def norm_of_parameters(norms: Mapping[str, float]) -> float:
+    """Combine the L2 norms of averaged tensors, keyed by name. The result is NaN if any of them is not finite.
+
+    Running statistics are left out. They have the scale of the data, and can be far larger than the parameters.
+    """
+    if not all(map(math.isfinite, norms.values())):
+        return math.nan
+    return math.hypot(*(norm for name, norm in norms.items() if not is_statistic(name)))
 
 
 def is_local(name: str) -> bool:

@@ -145,7 +145,6 @@ class Conditions:
         completed: The completed fraction of the run, from 0 to 1.
         inner_momentum: Momentum factor (or β₁) of the inner optimizer.
         is_normalized: Whether the inner optimizer normalizes its updates, as Adam does.
-        is_non_iid: Whether the peers train on different data.
         divergence: The median divergence from recent partners, or None if it has not been measured.
         step_work: Amount of data in one step, in `Run.unit`.
         tuned_step_work: See `Run.tuned_step_work`.
@@ -158,7 +157,6 @@ class Conditions:
     completed: float = 1.0
     inner_momentum: float = 0.0
     is_normalized: bool = False
-    is_non_iid: bool = False
     divergence: float | None = None
     step_work: float = 1.0
     tuned_step_work: float = math.inf
@@ -203,11 +201,6 @@ def adapt(config: OuterConfig, previous: OuterSettings, conditions: Conditions) 
     speeds = SwarmSpeeds() if conditions.is_alone else conditions.speeds
     lag_steps = _lag_steps(config, conditions)
     min_gain, max_gain = _gain_range(config, speeds, conditions.run_steps / lag_steps)
-    if conditions.is_non_iid and not conditions.is_normalized:
-        # Different data makes single peers stray so far that their deltas are clipped, and a high gain then carries
-        # them farther away. The divergence is a median, so it does not show this. Other optimizers keep their range,
-        # since fine-tuning was measured with it. See "Federated learning" in docs/results.md.
-        max_gain = min_gain
     max_lr_scale = _max_lr_scale(config, conditions)
     max_scale = min(max_lr_scale, max(1.0, speeds.growth / min_gain))
     # With the lowest scale, the swarm's mean moves as far as one peer would alone.

@@ -368,7 +368,6 @@ class Replica:
             completed=clock.completed,
             inner_momentum=momentum_of(self.optimizer),
             is_normalized=normalizes_updates(self.optimizer),
-            is_non_iid=self.run.exchange.non_iid,
             divergence=self._divergence,
             step_work=clock.mean_step_work,
             tuned_step_work=self.run.tuned_step_work,

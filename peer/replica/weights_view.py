@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from peer.errors import ProtocolError
+from peer.replica.buffer_roles import norm_of_parameters
 from peer.replica.state import State, Tensors, is_out_of_memory
 from peer.replica.weights_lock import WeightsLock
 
@@ -58,7 +59,7 @@ class WeightsView:
             return function(self._state.weights)
 
     def norm(self, recompute: bool = False) -> float:
-        """Return the L2 norm of the weights.
+        """Return the L2 norm of the parameters, or NaN if any averaged tensor is not finite.
 
         A finite norm is cached until the round ends or the number of steps has doubled, because the first steps may
         change it a lot. Pass ``recompute=True`` to bypass the cache.
@@ -67,7 +68,8 @@ class WeightsView:
         if recompute or self._norm_key != key or not math.isfinite(self._norm):
             with self.computing():
                 norms = [self.read(partial(_norm_of, name)) for name in self._state.weights]
-                self._norm = math.hypot(*torch.stack(norms).tolist())
+                values = torch.stack(norms).tolist()
+            self._norm = norm_of_parameters(dict(zip(self._state.weights, values, strict=True)))
             self._norm_key = key
         return self._norm
 

@@ -82,7 +82,7 @@ class ExchangeConfig:
             fast a false count can spend a token budget. Set it well above the speed of the fastest machine that you
             expect. By default, any speed is believed.
         non_iid: Whether each peer trains on different data, in which case even a delta from an honest partner may
-            increase a peer's loss. Deltas are still clipped, but partners are not scored by their effect on the loss.
+            increase a peer's loss. Partners are then refused only for invalid deltas, and not for being far or harmful.
         max_steps_per_sweep: If set, a peer idles between its steps, so that it takes at most this many in the time in
             which it exchanges the whole model once, and not many more than its slowest partner. It also waits if one
             of `Run.peers` is absent. Set it if the peers have different data and the run is short. See

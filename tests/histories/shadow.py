@@ -8,12 +8,13 @@ here reads a count, a round or a record. Unlike the tracers of a week, these do 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from peer.averaging.delta import Delta
 from tests.histories.generate import Plan
 from tests.histories.history import Life
 from tests.histories.task import Model
@@ -47,17 +48,14 @@ class ShadowTracers:
         is_read = np.array([[name in names] for name in self._names])
         self._read[life] = np.where(is_read, own, self._pad(self._read.get(life, own)))
 
-    def compute_delta(self, exchange_id: object, delta: object, life: Life, partner: Life) -> None:
+    def compute_delta(self, exchange_id: object, delta: Delta, life: Life, partner: Life) -> None:
         """Record the difference between the tensors that two peers have read for an exchange."""
         before = self._exchanges.setdefault(
             exchange_id, {each: self._read.get(each, self._tracers[each]) for each in (life, partner)}
         )
         theirs = next(tracers for each, tracers in before.items() if each.peer != life.peer)
-        self._deltas[delta] = self._pad(theirs) - self._pad(before[life])
-
-    def scale_delta(self, delta: object, factors: Mapping[str, float]) -> None:
-        """Restrict a delta to the tensors that were exchanged, and apply the factors by which they were clipped."""
-        self._deltas[delta] *= np.array([[factors.get(name, 0.0)] for name in self._names])
+        is_exchanged = np.array([[name in delta.norms] for name in self._names])
+        self._deltas[delta] = is_exchanged * (self._pad(theirs) - self._pad(before[life]))
 
     def add_delta(self, life: Life, delta: object, factor: float) -> None:
         """Move a model's tracers toward those of its partner."""

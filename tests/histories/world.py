@@ -9,7 +9,7 @@ import math
 import os
 import shutil
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import count
@@ -21,7 +21,7 @@ import torch
 
 import peer
 from peer.auxiliary import mix
-from peer.averaging.delta import Batch, Delta
+from peer.averaging.delta import Batch
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.exchange import Exchange
 from peer.errors import PeerError, ProtocolError, Unreachable
@@ -534,7 +534,6 @@ def _observe_weights() -> Iterator[None]:
     """Tell each process when the library changes its weights."""
     real_gather = Batch.gather
     real_add = DeltaQueue.add
-    real_scale = Delta.scale_
     real_add_delta = Replica.add_delta
     real_measure = Validator.measure_privately
 
@@ -551,11 +550,6 @@ def _observe_weights() -> Iterator[None]:
     def add(queue: DeltaQueue, exchange: Exchange) -> Any:
         current().trace_exchange(exchange)
         return real_add(queue, exchange)
-
-    def scale(delta: Delta, factors: Mapping[str, float]) -> None:
-        real_scale(delta, factors)
-        if shadow := current().shadow:
-            shadow.scale_delta(delta, factors)
 
     def add_delta(replica: Replica, delta: Any, factor: float) -> None:
         real_add_delta(replica, delta, factor)
@@ -579,7 +573,6 @@ def _observe_weights() -> Iterator[None]:
 
     with (
         patch.object(DeltaQueue, "add", add),
-        patch.object(Delta, "scale_", scale),
         patch.object(Batch, "gather", gather),
         patch.object(Replica, "add_delta", add_delta),
         patch.object(Replica, "load_state", observe_load(Replica.load_state)),

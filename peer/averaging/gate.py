@@ -1,0 +1,151 @@
+"""Decides with which partners a peer refuses to average, and whether the peer itself has strayed.
+
+An exchange is refused before it is committed, so its delta is applied in full by both sides, or by neither. Apart from
+invalid data (`peer.averaging.negotiation.check_norm`), there are two reasons:
+
+    far       The delta shows that the partner is much farther away than the other partners, as garbage is.
+    harmful   The partner's recent deltas have done clearly worse than those of the other partners (see
+              `peer.averaging.score`), as stale weights and a wrong gradient do. It is refused for some rounds.
+
+Both compare a partner with the others. If all partners are far away or raise the loss, the cause is this peer or the
+run, and nobody is refused. In a run with `non_iid`, neither can be told from different data, so the gate is not used.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Mapping, Set
+from statistics import median_low
+
+from peer.averaging.partners import Partner, PartnerTable
+from peer.averaging.score import Effect
+from peer.errors import Refusal
+
+MAX_RATIO = 2.5
+MIN_FAR_DIVERGENCE = 0.3
+"""A partner is far if its divergence exceeds both `MAX_RATIO` times that of the median partner, and this value.
+
+The step size holds the divergence of healthy peers at `peer.replica.outer_rule.MAX_DIVERGENCE` or below. Within that
+range, their distances differ widely, because their speeds and connections do.
+"""
+
+MIN_BENEFIT_RATIO = 0.5
+"""The benefit that is expected of a partner, relative to that of the median partner.
+
+If the median is not positive, nothing is expected. All deltas raise the measured loss if a peer takes many steps on one
+batch, for example, because its own weights then fit that batch best.
+"""
+
+FIRST_REFUSAL_ROUNDS = 8
+"""Number of rounds for which a harmful partner is refused. It doubles each time that the partner is found harmful."""
+
+FAR_DELTAS_UNTIL_NAMED = 3
+"""Number of consecutive far deltas after which a partner is reported to the user."""
+
+RECENT_EXCHANGES = 32
+"""Number of recent exchanges whose partners are compared with each other."""
+
+MIN_REFUSING = 3
+"""Number of partners that must disagree with a peer before it has strayed. In a swarm of three, two suffice."""
+
+STRAY_REASONS = ("far", "harmful", "proportion")
+"""The reasons for a refusal which show that one of the two peers has strayed."""
+
+HARMFUL = Refusal("harmful", "the partner's deltas have raised the training loss, so it is refused for some rounds")
+
+
+class Gate:
+    """Compares the partners in a table with each other.
+
+    Attributes:
+        trailing: The members that take fewer steps or mix more slowly than this peer. They lag behind although they are
+            healthy, so their deltas are not scored.
+    """
+
+    def __init__(self, table: PartnerTable) -> None:
+        self.trailing: Set[str] = frozenset()
+        self._table = table
+        self._recent = deque[str](maxlen=RECENT_EXCHANGES)
+        self._outcomes = deque[tuple[str, bool]](maxlen=RECENT_EXCHANGES)  # the partner; whether either side refused
+        self._round = 0
+        self._revision = 0
+
+    def advance(self, round: int, revision: int, absent: Set[str]) -> None:
+        """Take note of this peer's round and `ReplicaStatus.revision`, and of the members that have left."""
+        self._round = round
+        if revision != self._revision:
+            self._revision = revision
+            self._outcomes.clear()
+        if absent:
+            self._recent = deque((each for each in self._recent if each not in absent), RECENT_EXCHANGES)
+
+    # ------------------------------------------------------------------ distance
+
+    def max_divergence(self, partner: str, sizes: Mapping[str, int], weight_ratio: float, is_sole: bool) -> float:
+        """Return the divergence above which a partner's next delta is refused.
+
+        Args:
+            sizes: Number of elements of each parameter in the delta. Some tensors diverge far more than others, so the
+                delta is compared with the other partners' deltas of the same tensors.
+            weight_ratio: The partner's work weight divided by this peer's. A fast peer is ahead of a slow one, so the
+                two are farther apart than equal peers.
+            is_sole: Whether no other peer is known. The partner is then compared with its own earlier deltas.
+        """
+        rows = self._find_others(partner) or [self._table.get(partner)]
+        squares = 0.0
+        for name, size in sizes.items():
+            known = [row.divergences[name] for row in rows if name in row.divergences]
+            squares += size * median_low(known or [math.inf if is_sole else 0.0]) ** 2
+        typical = math.sqrt(squares / max(1, sum(sizes.values())))
+        return max(MIN_FAR_DIVERGENCE, MAX_RATIO * typical * math.sqrt(max(weight_ratio, 1 / weight_ratio)))
+
+    def record_divergences(self, partner: str, divergences: Mapping[str, float], is_far: bool) -> None:
+        """Record the divergence that a delta has shown for each of its parameters, even if it has been refused."""
+        row = self._table.touch(partner)
+        row.far_deltas = row.far_deltas + 1 if is_far else 0
+        self._recent.append(partner)
+        if is_far and not self._find_others(partner):  # The partner must not raise its own limit.
+            row.divergences = {**divergences, **row.divergences}
+        else:
+            row.divergences.update(divergences)
+
+    # ------------------------------------------------------------------ harm
+
+    def record_effect(self, partner: str, effect: Effect) -> None:
+        """Record the measured effect of a partner's delta, and begin to refuse the partner if it is harmful."""
+        row = self._table.touch(partner)
+        if self.is_harmful(partner) or (partner in self.trailing and not row.times_harmful):
+            return
+        others = [each.score.mean_benefit for each in self._find_others(partner) if each.score.sweeps]
+        typical = median_low(others or [0.0])
+        row.score.add(effect, MIN_BENEFIT_RATIO * typical if typical > 0 else None)
+        if row.score.is_harmful(effect.step):
+            row.harmful_rounds = range(self._round, self._round + (FIRST_REFUSAL_ROUNDS << row.times_harmful))
+            row.times_harmful += 1
+            row.score.excess /= 2  # Afterward, a few harmful deltas suffice to refuse the partner again.
+
+    def is_harmful(self, partner: str) -> bool:
+        """Return whether a partner is currently refused because of the effect of its deltas."""
+        return self._round in self._table.get(partner).harmful_rounds
+
+    # ------------------------------------------------------------------ conclusions
+
+    @property
+    def faulty(self) -> dict[str, str]:
+        """The ids of the partners that this peer keeps refusing, and "far" or "harmful" for each of them."""
+        far = {name: "far" for name, row in self._table.items() if row.far_deltas >= FAR_DELTAS_UNTIL_NAMED}
+        return far | {name: "harmful" for name, row in self._table.items() if self._round in row.harmful_rounds}
+
+    def record_outcome(self, partner: str, is_refused: bool) -> None:
+        """Record that an exchange was applied, or that either side refused it for one of the `STRAY_REASONS`."""
+        self._outcomes.append((partner, is_refused))
+
+    def has_strayed(self, revision: int, other_peers: int) -> bool:
+        """Return whether the latest exchanges with most recent partners have been refused, in the given revision."""
+        latest = dict(self._outcomes) if revision == self._revision else {}
+        refusing = sum(latest.values())
+        return refusing >= max(2, min(MIN_REFUSING, other_peers)) and 2 * refusing > len(latest)
+
+    def _find_others(self, partner: str) -> list[Partner]:
+        return [self._table.get(each) for each in set(self._recent) - {partner}]
