@@ -168,7 +168,6 @@ class Ending:
         elif self._voters.known and not self._finishers:
             waiting_s = ABSENCE_S if self._absence_s else self._patience_s
             logger.info("the other peers are offline; waiting up to %s for them", duration(waiting_s))
-        self._averager.trust.forgive(replica.status.step)
         progress_s = runtime.monotonic()
         convergence = Convergence()
         while self._is_averaging(revision):
