@@ -97,9 +97,9 @@ def _find_cause(view: SwarmView, group: Group) -> Cause | None:
     if len(view.find_critics({view.peer_id, *view.partners}, own) & group.holders) > len(view.partners):
         return Cause.REJECTED
     if view.has_strayed and view.can_average(own, theirs):
-        # Two peers cannot tell which of them has strayed. Only one of them moves, so that they do not swap models.
-        has_less_work = (own.tokens, view.peer_id) < (theirs.tokens, min(group.holders))
-        return Cause.STRAYED if len(group.holders) > 1 or has_less_work else None
+        if len(group.holders) > 1:
+            return Cause.STRAYED
+        return Cause.REJECTED if view.can_measure else None  # Only the loss can tell which of two peers has strayed.
     return None
 
 
@@ -136,10 +136,10 @@ def decide_replacement(view: SwarmView, challenger: Challenger, new_tokens: int,
         if is_worse(losses.donor, losses.own):
             return Decision(False, "worse", evidence)
         if cause is Cause.REJECTED and not is_worse(losses.own, losses.donor):
-            return Decision(False, "less-work", evidence)
+            return Decision(False, "no-better", evidence)
     prefixes = {
         Cause.MORE_WORK: "",
-        Cause.REJECTED: "the others have measured this peer's model as worse; ",
+        Cause.REJECTED: "this peer's model has been measured as worse; ",
         Cause.STRAYED: "this peer had strayed too far from the others to average with them; ",
         Cause.FINAL: "the run has ended on this model; ",
     }

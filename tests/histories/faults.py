@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, ClassVar, Literal, Self
 
 from peer.errors import ConfigError
@@ -239,19 +241,7 @@ class Amend(Fault):
         return cls(0, at_s, 0.0, rng.choice(("extend", "finish", "lr", "rollback", "rollback")), rng.randint(1, 3))
 
     async def inject(self, world: World) -> None:
-        machine = world.machines[self.peer]
-        home = machine.home
-        store = AmendmentStore(world.run, home.amendment(world.run.run_id))
-        try:
-            draft = organizer.draft_amendment(world.run, store.current, confirmed=True, start_over=False)
-            amendment = self._revise(world, home, draft)
-            organizer.sign_and_save(store, amendment, organizer.organizer_key(home, world.run))
-        except ConfigError as error:
-            world.history.note("organizer", "message", f"refused: {error}")
-            return
-        world.history.note("organizer", "message", amendment.describe(world.run.rounds, world.run.tokens))
-        world.history.amendments.append((world.history.now_s, amendment))
-        machine.start()
+        amend(world, partial(self._revise, world, world.machines[self.peer].home))
 
     def _revise(self, world: World, home: Home, draft: Amendment) -> Amendment:
         run = world.run
@@ -271,6 +261,21 @@ class Amend(Fault):
                 amendment = organizer.with_rollback(draft, run, entry.round, entry.sha256, organizer.own_peer_id(home))
                 pin_checkpoint(home, run, entry.path)
                 return amendment
+
+
+def amend(world: World, revise: Callable[[Amendment], Amendment]) -> None:
+    """Sign a revision of the latest amendment in the organizer's home, and start its peer."""
+    machine = world.machines[0]
+    store = AmendmentStore(world.run, machine.home.amendment(world.run.run_id))
+    try:
+        amendment = revise(organizer.draft_amendment(world.run, store.current, confirmed=True, start_over=False))
+        organizer.sign_and_save(store, amendment, organizer.organizer_key(machine.home, world.run))
+    except ConfigError as error:
+        world.history.note("organizer", "message", f"refused: {error}")
+        return
+    world.history.note("organizer", "message", amendment.describe(world.run.rounds, world.run.tokens))
+    world.history.amendments.append((world.history.now_s, amendment))
+    machine.start()
 
 
 KINDS: tuple[type[Fault], ...] = (

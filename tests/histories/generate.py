@@ -26,12 +26,15 @@ from tests.histories.faults import (
     SlowConnection,
     StreamCut,
 )
-from tests.histories.intruder import APPOINTED, LIES, RELIABLE_PEERS, Intrusion
+from tests.histories.intruder import LIES, Intrusion
 from tests.histories.task import Task
 
 NAMES = ("ann", "ben", "cat", "dan", "eve", "fay", "gus", "hal")
 
 MAX_SPEED_RATIO = 1000
+
+QUICK_STEP = 0.05
+"""Duration of the quick steps of a burst, relative to the mean."""
 
 FIRST_DISHONEST_SEED = 100_000
 """The histories from this seed on have a dishonest member."""
@@ -58,6 +61,7 @@ class PeerPlan:
         uses_link: Whether the peer joins with the organizer's link, and so waits for the swarm.
         batch: The work in one step.
         eval_s: Duration of an evaluation.
+        burst: Number of steps of which the last takes most of the time, as in reinforcement learning.
     """
 
     name: str
@@ -72,6 +76,12 @@ class PeerPlan:
     uses_link: bool = False
     batch: int = 1
     eval_s: float = 0.0
+    burst: int = 1
+
+    def duration_s(self, step: int) -> float:
+        """Return the duration of a step. Its mean is `step_s`."""
+        is_long = step % self.burst == self.burst - 1
+        return self.step_s * (QUICK_STEP + is_long * (1 - QUICK_STEP) * self.burst)
 
     @property
     def speed(self) -> float:
@@ -89,6 +99,8 @@ class Plan:
         share_frozen: See `peer.Optimizer`.
         momentum: Momentum of the inner optimizer, which has no state if this is 0.
         auxiliaries: The machines of the honest auxiliary peers. In a fault, they are numbered after `peers`.
+        intruders: The machines of the dishonest members, which an `Intrusion` starts.
+        appoints_intruders: Whether those are auxiliary peers.
     """
 
     seed: int
@@ -102,18 +114,24 @@ class Plan:
     faults: tuple[Fault, ...]
     momentum: float = 0.0
     auxiliaries: tuple[PeerPlan, ...] = ()
+    intruders: tuple[PeerPlan, ...] = ()
+    appoints_intruders: bool = False
+
+    @property
+    def machines(self) -> tuple[PeerPlan, ...]:
+        """All machines, in the order of their indices."""
+        return (*self.peers, *self.auxiliaries, *self.intruders)
 
     @property
     def sweep_s(self) -> float:
         """The planned duration of a sweep. Deltas are applied only between steps."""
-        return max(
-            self.round_s * self.task.tensors / self.run.exchange.per_round, *(each.step_s for each in self.peers)
-        )
+        longest_s = max(each.duration_s(each.burst - 1) for each in self.peers)
+        return max(self.round_s * len(self.task.averaged) / self.run.exchange.per_round, longest_s)
 
     @property
     def is_honest(self) -> bool:
         """Whether there is no intruder."""
-        return not any(isinstance(each, Intrusion) for each in self.faults)
+        return not self.intruders
 
     @property
     def has_other_bases(self) -> bool:
@@ -124,7 +142,9 @@ class Plan:
 def generate(seed: int) -> Plan:
     """Return the plan for a seed. Most plans are small, because a small history is cheap and easy to read."""
     plan = _draw_schedule(seed)
-    return _vary_hardware(random.Random(f"hardware {seed}"), plan) if plan.is_honest else _bound_speed(plan)
+    if plan.is_honest:
+        plan = _vary_hardware(random.Random(f"hardware {seed}"), plan)
+    return _vary_scripts(random.Random(f"scripts {seed}"), plan)
 
 
 def draw_batches(rng: random.Random, steps_s: Sequence[float]) -> list[int]:
@@ -154,9 +174,14 @@ def _vary_hardware(rng: random.Random, plan: Plan) -> Plan:
     return replace(plan, run=run, peers=tuple(peers), faults=(*plan.faults, *cuts))
 
 
-def _bound_speed(plan: Plan) -> Plan:
-    exchange = replace(plan.run.exchange, max_speed=2 * max(each.speed for each in plan.peers))
-    return replace(plan, run=replace(plan.run, exchange=exchange))
+def _vary_scripts(rng: random.Random, plan: Plan) -> Plan:
+    """Add large buffers, steps of uneven length, and a friend with other data."""
+    peers = tuple(replace(each, burst=rng.choice((3, 4))) if rng.random() < 0.15 else each for each in plan.peers)
+    has_friend = plan.run.exchange.non_iid and rng.random() < 0.5
+    task = replace(
+        plan.task, variance=rng.choice((0.0, 0.0, 0.0, 1e4)), friend=rng.randrange(len(peers)) if has_friend else None
+    )
+    return replace(plan, peers=peers, task=task)
 
 
 def _draw_schedule(seed: int) -> Plan:
@@ -166,7 +191,7 @@ def _draw_schedule(seed: int) -> Plan:
     if seed >= FIRST_LARGE_SEED:
         return _vary_peers(rng, _draw_large_plan(rng, seed))
     if seed >= FIRST_DISHONEST_SEED:
-        return _vary_peers(rng, _add_intruder(rng, _draw_plan(rng, seed, RELIABLE_PEERS + rng.choice((1, 1, 2)))))
+        return _vary_peers(rng, _add_intruders(rng, _draw_plan(rng, seed, rng.choice((2, 2, 3, 4)))))
     return _vary_peers(rng, generate_plain(seed))
 
 
@@ -195,16 +220,9 @@ def _vary_peers(rng: random.Random, plan: Plan) -> Plan:
 def _add_auxiliaries(rng: random.Random, seed: int) -> Plan:
     """Return a plan with auxiliary peers that start at any time and fail in any way, and perhaps a dishonest one."""
     is_dishonest = seed % 2
-    plan = replace(
-        _draw_plan(rng, seed, RELIABLE_PEERS + 1) if is_dishonest else generate_plain(seed), has_organizer=True
-    )
+    plan = replace(generate_plain(seed), has_organizer=True)
     if is_dishonest:
-        plan = _add_intruder(rng, replace(plan, seed=seed // 2))
-        lie = LIES[seed // 2 % len(LIES)]
-        faults = [
-            replace(each, lie=lie, name=APPOINTED) if isinstance(each, Intrusion) else each for each in plan.faults
-        ]
-        plan = replace(plan, seed=seed, faults=tuple(faults))
+        plan = replace(_add_intruders(rng, plan), appoints_intruders=True)
     plan = _vary_peers(rng, plan)
     run_s = plan.round_s * plan.run.rounds
     auxiliaries = [
@@ -217,30 +235,25 @@ def _add_auxiliaries(rng: random.Random, seed: int) -> Plan:
     return replace(plan, auxiliaries=tuple(auxiliaries), faults=tuple(sorted(faults, key=lambda fault: fault.at_s)))
 
 
-def _add_intruder(rng: random.Random, plan: Plan) -> Plan:
-    """Add an intruder, and move all faults to the peers that are not needed to outvote it."""
-    run_s = plan.round_s * plan.run.rounds / (2 if plan.run.tokens else 1)
-    reliable = [replace(each, start_s=each.start_s % 3, max_steps=None) for each in plan.peers[:RELIABLE_PEERS]]
-    others = [replace(each, start_s=_draw_moment(rng, run_s)) for each in plan.peers[RELIABLE_PEERS:]]
-    intrusion = Intrusion(0, round(rng.uniform(0.0, run_s / 2), 2), 4 * run_s, LIES[plan.seed % len(LIES)])
-    if plan.seed % 2:
-        plan = _prepare_for_intruders(plan)
-        intrusion = replace(intrusion, at_s=0.0, duration_s=math.inf)
-    faults: list[Fault] = [intrusion]
-    for fault in plan.faults:
-        victim = rng.randrange(RELIABLE_PEERS, len(plan.peers))
-        if isinstance(fault, Partition):
-            fault = replace(fault, group=(victim,))
-        faults.append(fault if isinstance(fault, Amend | Export) else replace(fault, peer=victim))
-    return replace(plan, task=replace(plan.task, same_init=True), peers=(*reliable, *others), faults=tuple(faults))
-
-
-def _prepare_for_intruders(plan: Plan) -> Plan:
-    """Give a peer that is alone with an intruder a bound on the progress, and a loss to measure."""
-    exchange = replace(plan.run.exchange, non_iid=False)
-    run = replace(plan.run, round_seconds=plan.round_s, inner_steps=None, exchange=exchange)
-    task = replace(plan.task, heterogeneity=0.0, same_init=True)
-    return replace(plan, run=run, task=task, has_organizer=True, validation="shared")
+def _add_intruders(rng: random.Random, plan: Plan, count: int = 1) -> Plan:
+    """Add intruders, who may stay until after the end of the run. The organizer suffers no faults of its own."""
+    run = plan.run
+    run_s = plan.round_s * run.rounds / (2 if run.tokens else 1)
+    duration_s = rng.choice((rng.uniform(0.2, 0.6) * run_s, run_s + 60.0))
+    intrusion = Intrusion(0, round(rng.uniform(0.0, run_s / 2), 2), round(duration_s), LIES[plan.seed % len(LIES)])
+    faults = [each for each in plan.faults if each.peer and not isinstance(each, Partition)]
+    faults += [replace(each, group=(each.peer,)) for each in plan.faults if each.peer and isinstance(each, Partition)]
+    max_speed = rng.choice((None, 2 * max(each.speed for each in plan.peers)))
+    template = replace(plan.peers[0], max_steps=None, serve=True)
+    return replace(
+        plan,
+        run=replace(run, exchange=replace(run.exchange, max_speed=max_speed)),
+        has_organizer=True,
+        task=replace(plan.task, same_init=True),
+        peers=(replace(plan.peers[0], max_steps=None), *plan.peers[1:]),
+        intruders=tuple(replace(template, name=f"liar{index}-") for index in range(count)),
+        faults=(intrusion, *faults),
+    )
 
 
 def _draw_large_plan(rng: random.Random, seed: int) -> Plan:
@@ -271,8 +284,7 @@ def _draw_large_plan(rng: random.Random, seed: int) -> Plan:
         case 1:
             faults.append(Amend(0, round(rng.uniform(2.0, 3.5) * round_s, 2), 0.0, "rollback", 2))
         case 2:
-            plan = _prepare_for_intruders(plan)
-            faults += [Intrusion(0, 0.0, math.inf, rng.choice(LIES), f"intruder{at}") for at in range(count // 8)]
+            return _add_intruders(rng, replace(plan, faults=tuple(faults)), count // 8)
         case 3:
             faults += [Crash(peer, rng.uniform(0.5, 1.5) * round_s, math.inf) for peer in range(2, count, 3)]
     return replace(plan, faults=tuple(faults))

@@ -9,6 +9,7 @@ from itertools import pairwise
 from typing import Literal, NamedTuple
 
 from peer.events import EventRecord
+from peer.net.records.work_counter import WorkCounter
 from peer.run.amendment import Amendment
 from peer.system import runtime
 from tests.histories.faults import Fault
@@ -36,6 +37,9 @@ class Life:
         progress: `Task.progress` of the model when the optimizer was created and after each step, with the time.
         adopted: The time, the source and the `Task.progress` of each state that has replaced the peer's own.
         counts: The time, the count and the traced work of each tensor, after each step, round and replacement.
+        copies_s: The time of each replacement after which the old model was found on the disk.
+        counter: The work counter of `model`.
+        generation: The rollback that `model` has followed.
         resumable: The model in the checkpoint that was on disk at the start.
         model: The model after the script's `with` block.
         saved: The model in the checkpoint that was on disk at the end.
@@ -56,6 +60,9 @@ class Life:
     progress: list[tuple[float, float]] = field(default_factory=list)
     adopted: list[tuple[float, str, float]] = field(default_factory=list)
     counts: list[tuple[float, int, list[Work]]] = field(default_factory=list)
+    copies_s: list[float] = field(default_factory=list)
+    counter: WorkCounter = field(default_factory=WorkCounter)
+    generation: int = 0
     resumable: Model | None = None
     model: Model | None = None
     saved: Model | None = None
@@ -128,6 +135,9 @@ class History:
     Attributes:
         lives: The lives of the peers that train.
         auxiliary_lives: The lives of the honest auxiliary peers. They are stopped once all other peers have finished.
+        intruder_lives: The lives of the dishonest members.
+        intrusion_s: When they joined.
+        restored: The model to which the organizer has rolled back after blocking them.
         faults: Each fault that has begun, and when it was over. A permanent fault is over once it has been caused.
         groups: After each change, its time and the groups of peers that were online and could reach each other.
         can_agree: Whether all machines work in the end, and their models can be merged.
@@ -141,6 +151,9 @@ class History:
     timeline: list[Entry] = field(default_factory=list)
     lives: list[Life] = field(default_factory=list)
     auxiliary_lives: list[Life] = field(default_factory=list)
+    intruder_lives: list[Life] = field(default_factory=list)
+    intrusion_s: float = math.inf
+    restored: Model | None = None
     faults: dict[Fault, float] = field(default_factory=dict)
     amendments: list[tuple[float, Amendment]] = field(default_factory=list)
     exports: list[ExportResult] = field(default_factory=list)

@@ -1,139 +1,127 @@
-"""A dishonest member that does not train. It lies in its record, stalls exchanges, and serves crafted states."""
+"""Dishonest members, and the organizer's remedy. An intruder runs the real code, but keeps rewriting its own state."""
 
 from __future__ import annotations
 
 import asyncio
 import math
-from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Literal, get_args
 
 import torch
 
-from peer.errors import ProtocolError, Unreachable
-from peer.membership.member_list import MemberList
-from peer.net.base import IncomingStream
-from peer.net.memory_network import MemoryNetwork
-from peer.net.records.member import Claims
-from peer.net.records.summary import StateSummary
-from peer.net.records.validation import Validation
-from peer.net.wire.peer_pb2 import Answer, Message
-from peer.replica.replica import Replica
-from peer.replica.state import hash_model, state_of
-from peer.statesync.server import StateServer
-from peer.system.tasks import background
-from tests.histories.faults import Fault
+from peer.net.records.summary import Stage
+from peer.net.records.token_count import MIN_ROUNDS
+from peer.node.node import Node
+from peer.replica.checkpoints import checkpoint, checkpoint_list
+from peer.replica.state import copy_tensors
+from peer.run import organizer
+from peer.run.amendment import Amendment
+from peer.statesync.rollback import pin_checkpoint
+from tests.histories.faults import Fault, amend
 
 if TYPE_CHECKING:
-    from tests.histories.world import World
+    from tests.histories.world import Machine, World
 
-Lie = Literal["finished", "ahead", "behind", "better", "rolled back", "poisoned", "stalling", "fast", "no hash"]
+Lie = Literal["poison", "drift", "rewind", "spend", "skip", "end", "slander"]
+"""What an intruder does.
+
+* "poison": It claims the most work for a ruined model.
+* "drift": It drags its partners away from the optimum, in steps that are too small to be refused.
+* "rewind": It claims the most work for the untrained model.
+* "spend": It books invented work to the organizer, and passes it on in its exchanges.
+* "skip": It claims the most work and the latest possible round for the swarm's own model.
+* "end": It declares a ruined model final as soon as the time allows.
+* "slander": It claims to have measured everybody's model as worse than its own, which is ruined.
+"""
+
 LIES: tuple[Lie, ...] = get_args(Lie)
 
 POISON = 1000.0
-"""Added to one weight of the model that an intruder serves while it claims to hold the swarm's."""
-
-APPOINTED = "appointed".ljust(32, "x")
-"""The id of an intruder that the organizer has appointed as an auxiliary peer."""
-
-RELIABLE_PEERS = 3
-"""The first peers of a history with an intruder suffer no faults, so that they always outvote it."""
+DRIFT = 0.1
+MAX_WORK = 10**9
 
 
 @dataclass(frozen=True)
 class Intrusion(Fault):
-    """An intruder is a member while the reliable peers train, or else from the first second to the last."""
+    """The intruders join once the organizer has a checkpoint. Afterward, it blocks them and rolls the run back.
 
-    is_harmless = True
+    The run may have ended by then, so everybody is asked to start their peer again.
+    """
 
-    lie: Lie = "finished"
-    name: str = "intruder"
+    lie: Lie = "poison"
 
     async def inject(self, world: World) -> None:
-        reliable = world.machines[:RELIABLE_PEERS]
-        is_permanent = self.duration_s == math.inf
+        history = world.history
+        home = world.machines[0].home
+        while not checkpoint_list.newest(home.path):
+            await asyncio.sleep(1.0)
+        history.intrusion_s = history.now_s
+        clean = {each.path for each in checkpoint_list.entries(home.path)}
+        for machine in world.intruders:
+            machine.start()
+        await self._lie_for(world, self.duration_s)
+        entry = next(each for each in checkpoint_list.entries(home.path) if each.path in clean)
+        history.restored = dict(checkpoint.read(entry.path, world.run.run_id).state.model_tensors)
 
-        def is_present() -> bool:
-            if is_permanent:
-                return any(not each.lives or (each.process and not each.is_serving) for each in world.trainers)
-            return all(each.process and each.process.life.logged("round") for each in reliable)
+        def undo(draft: Amendment) -> Amendment:
+            access = organizer.with_blocked(draft.access, [each.peer_id for each in world.intruders], True)
+            pin_checkpoint(home, world.run, entry.path)
+            blocked = replace(draft, access=access)
+            return organizer.with_rollback(blocked, world.run, entry.round, entry.sha256, organizer.own_peer_id(home))
 
-        while not (
-            is_permanent
-            or all(each.lives and (each.lives[-1].logged("round") or not each.process) for each in reliable)
-        ):
-            await asyncio.sleep(0.5)
-        intruder = Intruder(world, self.lie, self.name)
-        await intruder.network.start(intruder.serve)
-        end_s = world.history.now_s + self.duration_s
-        try:
-            async with background(intruder.server.run()):
-                while is_present() and world.history.now_s < end_s:
-                    await intruder.publish()
-                    await asyncio.sleep(world.plan.round_s / 10)
-        finally:
-            await intruder.members.withdraw(StateSummary(is_done=True))
-            await intruder.network.close()
+        amend(world, undo)
+        for _ in range(30):  # A peer may just have been leaving.
+            for machine in world.machines:
+                life = machine.lives[-1] if machine.lives and not machine.is_intruder else None
+                if life and life.ending in ("finished", "failed") and life.generation < history.generation:
+                    machine.start()
+            await self._lie_for(world, 1.0)
+        for machine in world.intruders:
+            await machine.stop()
 
+    async def _lie_for(self, world: World, duration_s: float) -> None:
+        for _ in range(math.ceil(duration_s)):
+            for machine in world.intruders:
+                if (process := machine.process) and (node := process.swarm._node) and node.components:
+                    send = partial(node.components.replica.queue.send, "lie", partial(self._lie, machine, node))
+                    process.loop.call_soon(send, context=process.context.copy())
+            await asyncio.sleep(1.0)
 
-class Intruder:
-    """Serves a model with the lowest possible loss, or a poisoned one if it imitates an honest peer."""
-
-    def __init__(self, world: World, lie: Lie, name: str) -> None:
-        self._world = world
-        self._lie = lie
-        task = world.plan.task
-        model = task.build_model(0)
-        state = state_of(model, world.plan.share_frozen)
-        state.init_hash = hash_model(state)
-        self._replica = Replica(world.run, state, torch.optim.SGD(state.weights.values()))
-        task.solve(model)
-        if lie == "no hash":
+    def _lie(self, machine: Machine, node: Node) -> None:
+        """Rewrite an intruder's state on its training thread. It ignores a block, and claims to follow a rollback."""
+        assert node.components is not None
+        world = machine.world
+        run = world.run
+        replica = node.components.replica
+        state = replica.state
+        node._gate._check = lambda: None
+        if replica.weights_status != "trained":
+            return
+        state.generation = node.members.amendment.generation
+        elapsed_s = world.history.now_s
+        if self.lie in ("poison", "rewind", "spend", "skip", "end"):
+            max_work = min(MAX_WORK, 0.9 * elapsed_s * run.shards * replica.max_speed)
+            payee = world.machines[0] if self.lie == "spend" else machine
+            state.counter = state.counter.add(payee.peer_id, max(0, int(max_work) - state.tokens))
+            state.settled_tokens = 0 if self.lie == "spend" else state.tokens
+        if self.lie in ("skip", "end"):
+            max_round = int(elapsed_s / run.limits.min_round_s) + run.exchange.max_lag + MIN_ROUNDS * bool(run.tokens)
+            replica.clock.set_round(min(run.rounds, max(state.round, max_round)))
+        with torch.no_grad():
+            self._spoil(world, state.weights)
+            copy_tensors(state.anchor, state.weights)
+        if self.lie == "slander":
             state.init_hash = "0" * 64
-        if lie in ("poisoned", "stalling"):
-            model["w0"].data[0] += POISON
-        state.anchor = state.weights
-        self._replica.end_loop()
-        self._replica.measure_fingerprint()
-        self.network = MemoryNetwork(world.hub, name)
-        self.members = MemberList(self.network, world.run)
-        self.server = StateServer(self._replica, self.members, world.folder)
-        self._claimed = StateSummary()
+            replica.record_rejected(tuple(each.peer_id[:12] for each in world.machines[:4]))
+        if self.lie == "end" and replica.stage is Stage.ENDED:
+            replica.conclude(Stage.FINAL)
 
-    async def publish(self) -> None:
-        """Publish a false version of an honest peer's summary."""
-        run = self._world.run
-        record = self._world.hub.records.get((run.run_id, self._world.machines[0].peer_id))
-        honest = record.summary if record else replace(self._replica.summary, round=0, is_done=False)
-        best = Validation(0.0, honest.round, honest.validation.dataset if honest.validation else "shared")
-        changes: dict[Lie, StateSummary] = {
-            "finished": replace(self._replica.summary, round=run.rounds + 9, tokens=10**12, is_final=True),
-            "ahead": replace(honest, round=honest.round + run.exchange.max_lag + 9, tokens=10**12, validation=best),
-            "behind": replace(honest, round=0, tokens=10**12, validation=best),
-            "better": replace(honest, validation=best),
-            "rolled back": replace(honest, round=0, generation=self._world.history.generation + 1),
-            "no hash": replace(honest, init_hash=""),
-        }
-        self._claimed = replace(changes.get(self._lie, honest), weights="trained")
-        self._replica.state.round = self._claimed.round
-        self._replica.state.generation = self._claimed.generation
-        speed = 1e12 if self._lie == "fast" else 0.0
-        await self.members.refresh()
-        await self.members.publish(self._claimed.round, 0, Claims(tokens_per_s=speed, state=self._claimed))
-
-    async def serve(self, stream: IncomingStream) -> None:
-        """Answer a request. An offer is accepted, but nothing follows."""
-        with suppress(Unreachable, ProtocolError):
-            match (message := await stream.receive(10) or Message()).WhichOneof("body"):
-                case "summary_request":
-                    await stream.send(Message(summary=self._claimed.to_wire()), 10)
-                case "offer":
-                    offer = message.offer
-                    answer = Answer(round=offer.summary.round, compute_ms=60_000, slices=offer.slices[:1])
-                    await stream.send(Message(answer=answer), 10)
-                case "state_request" if self._lie != "stalling":
-                    await self.server.serve(stream, message.state_request)
-                case "witness_request" if self._lie != "stalling":
-                    await self.server.serve_witness(stream, message.witness_request)
-            while message.WhichOneof("body") != "summary_request" and await stream.receive(math.inf):
-                pass
+    def _spoil(self, world: World, weights: dict[str, torch.Tensor]) -> None:
+        initial = world.plan.task.build_model(0)
+        if self.lie == "drift":
+            weights["w0"].add_(DRIFT)
+        elif self.lie == "rewind":
+            copy_tensors(weights, {name: initial[name] for name in weights if name in initial})
+        elif self.lie in ("poison", "end", "slander"):
+            weights["w0"].copy_(initial["w0"] + POISON)

@@ -13,10 +13,8 @@ from statistics import fmean
 from typing import NamedTuple
 
 from peer.errors import ConfigError
-from peer.net.records.token_count import MIN_ROUNDS
 from tests.histories.faults import Amend, Error, FullDisk, LostDisk, Partition, Stall
 from tests.histories.history import History, Life
-from tests.histories.intruder import Intrusion
 from tests.histories.work import UNCOUNTED_SWEEPS
 from tests.histories.world import InjectedError
 
@@ -25,6 +23,12 @@ MAX_DIVERGENCE = 0.06
 
 BETTER = 0.10
 """A peer may refuse a final model whose loss is this much higher than that of its own."""
+
+MORE_WORK = 0.10
+"""A peer keeps its model instead of the final one if it has this much more work."""
+
+GOOD_PROGRESS = 0.5
+"""Progress beyond this value depends on the noise of the last steps, and on whose data they have used."""
 
 NOTICE_S = 20.0
 """Time in which two peers that can reach each other must have noticed each other."""
@@ -46,15 +50,21 @@ class Violation(NamedTuple):
 Case = str | None
 """The evidence of a violation, or None if the invariant holds in this situation."""
 
+Invariant = Callable[[History], Iterator[Case]]
+
 
 def check(history: History) -> list[Violation]:
     """Return the violations of all invariants."""
-    return [Violation(each.__name__, case) for each in INVARIANTS for case in each(history) if case]
+    return [Violation(each.__name__, case) for each in _select_invariants(history) for case in each(history) if case]
 
 
 def find_applied(history: History) -> set[str]:
     """Return the names of the invariants that have had something to check."""
-    return {each.__name__ for each in INVARIANTS if list(islice(each(history), 1))}
+    return {each.__name__ for each in _select_invariants(history) if list(islice(each(history), 1))}
+
+
+def _select_invariants(history: History) -> tuple[Invariant, ...]:
+    return (*GENERAL_INVARIANTS, *(HONEST_INVARIANTS if history.plan.is_honest else DISHONEST_INVARIANTS))
 
 
 # ------------------------------------------------------------------ 1. one model
@@ -146,6 +156,33 @@ def trained_models_are_kept(history: History) -> Iterator[Case]:
             ]
             if held and _is_clearly_worse(final, max(held)):
                 yield f"{life.name} ends with a progress of {final:.2f}, but {holder.name} had {max(held):.2f}"
+
+
+def final_models_cost_no_work(history: History) -> Iterator[Case]:
+    """No peer gives up a model for the final one if that has clearly less work."""
+    for life in history.lives:
+        for time_s, _ in life.logged("state-decision", replaced=True, reason="final"):
+            before = [count for at_s, count, _ in life.counts if at_s < time_s][-1:]
+            after = next(count for at_s, count, _ in life.counts if at_s >= time_s)
+            is_loss = before and before[0] > (1 + MORE_WORK) * after
+            yield f"{life.name} has given up a count of {before[0]} for {after}" if is_loss else None
+
+
+def replaced_models_have_a_copy(history: History) -> Iterator[Case]:
+    """A peer saves its trained model before it takes that of another peer."""
+    for life in (*history.lives, *history.auxiliary_lives):
+        for time_s, record in life.logged("state-decision", replaced=True):
+            if record["source"] not in ("checkpoint", "anchor") and record["reason"] != "untrained":
+                has_copy = time_s in life.copies_s
+                yield None if has_copy else f"{life.name} has no copy of the model that it gave up at {time_s:.0f} s"
+
+
+def spent_budgets_stay_spent(history: History) -> Iterator[Case]:
+    """A peer that has succeeded at the end of the run takes no more steps, unless the organizer has amended it."""
+    for before, life in _restarts(history):
+        is_complete = before.is_one_model and not before.has_ended_early and before.logged("stop", saved=True)
+        if is_complete and not history.amendments and before.logged("round"):
+            yield f"{life.name} has trained after the end of the run" if len(life.progress) > 1 else None
 
 
 def counts_match_the_weights(history: History) -> Iterator[Case]:
@@ -241,8 +278,7 @@ def remaining_peers_agree(history: History) -> Iterator[Case]:
         yield None
     members = [life for life in last_lives if any(history.contact_s(life, each, end_s, math.inf) for each in stayed)]
     agreeing = [life for life in stayed if not any(_has_kept_better(history, life, other) for other in stayed)]
-    intruders = sum(isinstance(each, Intrusion) for each in history.faults)
-    if intruders + len(members) < 2 * len(agreeing):
+    if len(members) < 2 * len(agreeing):
         for life in agreeing:
             yield None if life.is_one_model else f"{life.name} has stayed, but does not report one model"
 
@@ -252,7 +288,7 @@ def all_peers_agree_in_the_end(history: History) -> Iterator[Case]:
     last_lives = {life.peer: life for life in history.lives}.values()
     if not history.can_agree or len({_end_known_to(history, life) for life in last_lives}) > 1:
         return
-    reporters = [life for life in history.lives if life.is_one_model]
+    reporters = [life for life in history.lives if life.is_one_model and life.generation == history.generation]
     if any(not _are_equal(history, *pair) for pair in combinations(reporters, 2)):
         return  # Groups have finished at different times, and a confirmed model is never given up.
     for life in last_lives:
@@ -305,13 +341,14 @@ def nothing_is_left_behind(history: History) -> Iterator[Case]:
 
 
 def exceptions_are_expected(history: History) -> Iterator[Case]:
-    """A script fails only because of an injected exception or a full disk, and no task's exception is dropped."""
+    """A script fails only because of an injected exception, a full disk or an intruder. No exception is dropped."""
     yield None
     for error in history.errors:
         yield f"nobody has received {_describe(error)}"
     for life in (*history.lives, *history.auxiliary_lives):
         has_full_disk = any(isinstance(each, FullDisk) and each.peer == life.peer for each in history.faults)
-        if life.error is None or _is_injected(life.error) or (has_full_disk and isinstance(life.error, ConfigError)):
+        has_cause = has_full_disk or life.generation < history.generation * (not history.plan.is_honest)
+        if life.error is None or _is_injected(life.error) or (has_cause and isinstance(life.error, ConfigError)):
             continue
         yield f"{life.name} has failed with {_describe(life.error)}"
 
@@ -326,53 +363,76 @@ def exceptions_are_seen(history: History) -> Iterator[Case]:
             yield f"{life.name} has not reported the exception in '{unexpected[0][1]}' at {unexpected[0][0]:.0f} s"
 
 
-# ------------------------------------------------------------------ 5. a minority decides nothing
+# ------------------------------------------------------------------ 5. the organizer can undo
 
 
-def intruders_decide_nothing(history: History) -> Iterator[Case]:
-    """No peer adopts poisoned weights, or a round that no honest peer is near, or stops exchanging.
-
-    A peer that no trained honest peer can reach may follow an intruder, but only as far as the time allows.
-    """
-    if history.plan.is_honest:
-        return
-    run = history.plan.run
-    rounds = [(time_s, record["round"]) for life in history.lives for time_s, record in life.logged("round")]
-    for life in history.lives:
+def a_rollback_undoes_an_intrusion(history: History) -> Iterator[Case]:
+    """After the block and the rollback, the model, the count, the credits and the budget are those of honest work."""
+    plan = history.plan
+    assert history.restored is not None, "the organizer has not rolled the run back"
+    work = {life.peer_id: 0 for life in history.lives}
+    for life in history.lives:  # A killed script has not recorded its last step.
+        work[life.peer_id] += len(life.progress) * plan.peers[life.peer].batch
+    for life in {life.peer: life for life in history.lives}.values():
+        if life.model is None or (life.generation < history.generation and not history.can_agree):
+            continue
+        credits = {peer_id: life.counter.work_of(peer_id) for peer_id in work}
+        progress, restored = map(plan.task.progress, (life.model, history.restored))
+        last_round = life.logged("stop")[-1][1]["round"]
+        has_ended = plan.run.has_ended(history.amendments[-1][1], last_round, life.counter.total)
+        if life.generation < history.generation:
+            yield f"{life.name} has not followed the rollback"
+        elif progress < min(restored, GOOD_PROGRESS) - 0.1:
+            yield f"{life.name} ends with a progress of {progress:.2f}, but the checkpoint had {restored:.2f}"
+        elif any(credits[each] > work[each] for each in work):
+            yield f"{life.name} credits {list(credits.values())}, but the members have done {list(work.values())}"
+        elif life.counter.total > sum(credits.values()) + len(credits):  # Each credit is rounded down.
+            yield f"{life.name} counts {life.counter.total}, of which only {sum(credits.values())} is honest"
+        elif life.is_one_model and not (has_ended or any(each.has_ended_early for each in history.lives)):
+            yield f"{life.name} has stopped at round {last_round} with a count of {life.counter.total}"
         yield None
-        if any(progress < -1 for _, _, progress in life.adopted):
-            yield f"{life.name} has adopted poisoned weights"
-        for time_s, record in life.logged("state-decision"):
-            limit = 1 + max((round for at_s, round in rounds if at_s <= time_s), default=0)
-            trained = [each for each in history.lives if each.phase_at(time_s) == "training" and each is not life]
-            if sum(history.contact_s(life, each, time_s - 5.0, time_s) >= 4.99 for each in trained) < 2:
-                limit = max(limit, run.limits.max_rounds(time_s + NOTICE_S) + (MIN_ROUNDS if run.tokens else 0))
-            if record["round"] > limit:
-                yield f"{life.name} has moved to round {record['round']}, but the limit was {limit}"
 
 
-INVARIANTS: tuple[Callable[[History], Iterator[Case]], ...] = (
+def the_log_names_an_intruder(history: History) -> Iterator[Case]:
+    """If an intruder has raised the members' counts, the first member to take that count has logged from whom."""
+    liars = {life.peer_id for life in history.intruder_lives}
+    lives = (*history.lives, *history.auxiliary_lives)
+    possible = sum(len(life.progress) * history.plan.peers[life.peer].batch for life in history.lives)
+    if any(record["swarm_tokens"] > possible for life in lives for _, record in life.logged("round")):
+        sources = {record["source"] for life in lives for _, record in life.logged("state-decision", replaced=True)}
+        leaps = [record for life in lives for _, record in life.logged("exchange") if record["work"] > possible / 2]
+        sources |= {record["partner"] for record in leaps}
+        yield None if liars & sources else "the count is false, but no log says that it came from an intruder"
+
+
+GENERAL_INVARIANTS: tuple[Invariant, ...] = (
+    replaced_models_have_a_copy,
+    joiners_start_no_history,
+    every_peer_finishes,
+    all_peers_agree_in_the_end,
+    nothing_is_left_behind,
+    exceptions_are_expected,
+    exceptions_are_seen,
+)
+HONEST_INVARIANTS: tuple[Invariant, ...] = (
     reported_models_are_equal,
     cut_off_peers_report_no_success,
     swarm_exports_are_honest,
     auxiliaries_serve_the_final_model,
     exports_match_their_donor,
     trained_models_are_kept,
+    final_models_cost_no_work,
+    spent_budgets_stay_spent,
     counts_match_the_weights,
     joiners_get_recent_models,
     checkpoints_are_used,
     optimizer_states_are_restored,
-    joiners_start_no_history,
-    every_peer_finishes,
     remaining_peers_agree,
-    all_peers_agree_in_the_end,
     peers_in_contact_converge,
     silence_raises_an_alarm,
-    nothing_is_left_behind,
-    exceptions_are_expected,
-    exceptions_are_seen,
-    intruders_decide_nothing,
 )
+DISHONEST_INVARIANTS: tuple[Invariant, ...] = (a_rollback_undoes_an_intrusion, the_log_names_an_intruder)
+INVARIANTS = (*GENERAL_INVARIANTS, *HONEST_INVARIANTS, *DISHONEST_INVARIANTS)
 
 
 def _divergence(history: History, one: Life, other: Life) -> float:

@@ -7,17 +7,16 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from unittest.mock import patch
 
-from peer.membership.member_list import MemberList
 from peer.net.records.fingerprint import Projection
+from peer.net.records.summary import Stage, StateSummary
 from peer.node import ending
-from peer.node.ending import Ending
 from peer.node.health import HealthMonitor
 from peer.node.node import Node
 from peer.node.verdict import Outcome, Verdict
-from peer.replica import replica
-from peer.replica.fingerprinting import project_weights
+from peer.replica import fingerprinting, replica
 from peer.replica.state import State, Tensors
-from peer.statesync import replacement, server, witnesses
+from peer.run.access import AccessList
+from peer.statesync import server
 from peer.system.error_alarm import ErrorAlarm
 
 Mutation = Callable[[], AbstractContextManager[None]]
@@ -25,26 +24,20 @@ Mutation = Callable[[], AbstractContextManager[None]]
 
 @contextmanager
 def success_by_default() -> Iterator[None]:
-    """A peer that resumes after the others have finished skips the final averaging. No verdict counts as success."""
+    """A peer that resumes after the others have finished skips the final averaging, and reports success."""
     real_resume = Node._resume
-    real_verdict = vars(Ending)["verdict"].fget
-    skipped: list[Ending] = []
 
     async def resume(node: Node) -> None:
         parts = node._parts
         await node._gate.wait()
         await node.members.refresh()
-        if not any(each.summary.is_done for each in node.members.live) or parts.replica.status.has_run_ended:
+        if all(each.summary.stage is Stage.TRAINING for each in node.members.live):
             return await real_resume(node)
-        status = parts.replica.status
-        await parts.replica.queue.run(lambda _: parts.replica.set_round(status.rounds))
-        await parts.replica.queue.run(lambda _: parts.replica.finalize())
-        skipped.append(parts.ending)
+        parts.ending._verdict = Verdict(Outcome.ONE_MODEL, "")
+        await parts.replica.queue.run(lambda _: parts.replica.set_round(parts.replica.status.rounds))
+        await parts.replica.queue.run(lambda _: parts.replica.conclude(Stage.FINAL))
 
-    def verdict(ending: Ending) -> Verdict:
-        return Verdict(Outcome.ONE_MODEL, "") if ending in skipped else real_verdict(ending)
-
-    with patch.object(Node, "_resume", resume), patch.object(Ending, "verdict", property(verdict)):
+    with patch.object(Node, "_resume", resume):
         yield
 
 
@@ -65,7 +58,7 @@ def outdated_snapshot() -> Iterator[None]:
     The snapshot of a tiny model is reused for several minutes here, as that of a model with 125M parameters is.
     """
     with (
-        patch.object(server.StateServer, "_is_done", property(lambda self: self._replica.status.is_final)),
+        patch.object(server.StateServer, "_has_stopped", property(lambda self: self._replica.stage is Stage.FINAL)),
         patch.object(server, "SNAPSHOT_BYTES_PER_S", 1),
     ):
         yield
@@ -74,11 +67,15 @@ def outdated_snapshot() -> Iterator[None]:
 @contextmanager
 def verdict_from_one_slice() -> Iterator[None]:
     """The verdict rests on a part of the model, which confirms different models if training has not changed it."""
+    real_project = fingerprinting.project_parameters
 
     def project_last(weights: Tensors) -> Projection:
-        return project_weights({max(weights): weights[max(weights)]})
+        return real_project({max(weights): weights[max(weights)]})
 
-    with patch.object(replica, "project_weights", project_last):
+    with (
+        patch.object(replica, "project_parameters", project_last),
+        patch.object(fingerprinting, "project_parameters", project_last),
+    ):
         yield
 
 
@@ -90,19 +87,36 @@ def no_final_averaging() -> Iterator[None]:
 
 
 @contextmanager
-def highest_count_wins() -> Iterator[None]:
-    """A peer follows whoever reports the most work, if that peer's model has a lower loss."""
-    with (
-        patch.object(replacement, "_find_margin", lambda *_: 0.0),
-        patch.object(MemberList, "is_possible", lambda *_: True),
-    ):
+def first_final_model_wins() -> Iterator[None]:
+    """A peer gives up its model for the final one, however much more work it has."""
+    with patch.object(StateSummary, "has_clearly_more_work", lambda *_: False):
         yield
 
 
 @contextmanager
-def unchecked_download() -> Iterator[None]:
-    """A joiner believes its donors."""
-    with patch.object(witnesses, "find_supporters", lambda _, sketches: dict.fromkeys(sketches, True)):
+def buffers_hide_differences() -> Iterator[None]:
+    """The fingerprint sums the parameters and the running statistics."""
+    with patch.object(fingerprinting, "is_statistic", lambda _: False):
+        yield
+
+
+@contextmanager
+def ignored_block() -> Iterator[None]:
+    """A member that the organizer has blocked is still believed."""
+    with patch.object(AccessList, "check", lambda *_: None):
+        yield
+
+
+@contextmanager
+def rollback_keeps_the_count() -> Iterator[None]:
+    """A rollback restores the weights, but not their counter."""
+    real_catch_up = replica.Replica.catch_up
+
+    def catch_up(own: replica.Replica, state: State) -> None:
+        is_rollback = state.generation > own.state.generation
+        real_catch_up(own, replace(state, counter=own.state.counter) if is_rollback else state)
+
+    with patch.object(replica.Replica, "catch_up", catch_up):
         yield
 
 
@@ -127,6 +141,8 @@ MUTATIONS: tuple[Mutation, ...] = (
     outdated_snapshot,
     verdict_from_one_slice,
     no_final_averaging,
+    first_final_model_wins,
+    buffers_hide_differences,
 )
-DISHONEST_MUTATIONS: tuple[Mutation, ...] = (highest_count_wins, unchecked_download)
+DISHONEST_MUTATIONS: tuple[Mutation, ...] = (ignored_block, rollback_keeps_the_count)
 """These bugs need a dishonest peer."""

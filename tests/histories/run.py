@@ -49,12 +49,13 @@ async def _run(history: History, folder: Path) -> None:
     history.errors = loop.errors
     plan = history.plan
     world = World(history, folder, ShadowTracers(plan) if plan.is_honest else None)
+    honest = [each for each in world.machines if not each.is_intruder]
     last_s = max(
         [0.0, *(each.start_s for each in (*plan.peers, *plan.auxiliaries)), *(each.at_s for each in plan.faults)]
     )
     with suppress(TimeoutError):
         async with asyncio.timeout(last_s + ENDING_S), asyncio.TaskGroup() as tasks:
-            for machine in world.machines:
+            for machine in honest:
                 loop.call_at(machine.plan.start_s, machine.start)
             for fault in plan.faults:
                 tasks.create_task(_inject(world, fault))
@@ -62,12 +63,12 @@ async def _run(history: History, folder: Path) -> None:
     await _finish(world)
     is_broken = any(+machine.conditions for machine in world.machines)
     is_broken |= not any(life.logged("start") for life in history.lives)
-    is_broken |= FIRST_LARGE_SEED <= plan.seed < FIRST_AUXILIARY_SEED or not plan.is_honest
+    is_broken |= FIRST_LARGE_SEED <= plan.seed < FIRST_AUXILIARY_SEED
     history.can_agree = not (is_broken or plan.has_other_bases or history.unfinished)
     if history.can_agree and not all(machine.lives[-1].is_one_model for machine in world.trainers):
         history.reunion_s = history.now_s
         history.note("all", "fault", "the peers are started again, and serve the model")
-        for machine in world.machines:
+        for machine in honest:
             machine.plan = replace(machine.plan, serve=True, max_steps=None)
             machine.start()
         await _finish(world)

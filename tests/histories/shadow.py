@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from peer.averaging.delta import Delta
 from tests.histories.generate import Plan
 from tests.histories.history import Life
-from tests.histories.task import Model
+from tests.histories.task import BUFFER, Model
 from tests.histories.work import Ledger, Work
 
 Tracers = NDArray[np.float64]
@@ -29,7 +29,7 @@ class ShadowTracers:
 
     def __init__(self, plan: Plan) -> None:
         self._ledger = Ledger([each.batch for each in plan.peers], [each.step_s for each in plan.peers], plan.sweep_s)
-        self._names = [f"w{index}" for index in range(plan.task.tensors)]
+        self._names = plan.task.averaged
         self._tracers = defaultdict[Life, Tracers](lambda: np.zeros((len(self._names), 0)))
         self._read: dict[Life, Tracers] = {}
         self._exchanges: dict[object, dict[Life, Tracers]] = {}
@@ -76,7 +76,7 @@ class ShadowTracers:
         return [self._ledger.trace(row) for row in self._tracers[life]]
 
     def _flatten(self, model: Model) -> torch.Tensor:
-        return torch.cat([model[name].detach() for name in self._names])
+        return torch.cat([model[name].detach() for name in self._names if name != BUFFER])
 
     def _pad(self, tracers: Tracers) -> Tracers:
         padded = np.zeros((len(self._names), len(self._ledger.peers)))

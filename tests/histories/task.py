@@ -18,6 +18,11 @@ SIZE = 64
 LR = 0.05
 MIN_LOSS = 0.2
 
+FRIEND_ELEMENTS, FRIEND_OFFSET = 16, 3.0
+"""The optimum of the friend with other data differs by this much in the last elements of each tensor."""
+
+BUFFER = "running_var"
+
 
 @dataclass(frozen=True)
 class Task:
@@ -33,6 +38,9 @@ class Task:
         heterogeneity: Distance of each peer's own optimum from the common one.
         same_init: Whether all peers start from the same tensors.
         has_frozen: Whether the model also has a frozen parameter.
+        variance: Size of the running variances in the model, which has none if this is 0.
+        friend: The peer whose data is unlike that of all others, if there is one. Any mixture is a good model, so
+            `loss` and `progress` ignore the elements on which they disagree.
     """
 
     seed: int
@@ -44,11 +52,21 @@ class Task:
     heterogeneity: float
     same_init: bool
     has_frozen: bool
+    variance: float = 0.0
+    friend: int | None = None
+
+    @property
+    def averaged(self) -> list[str]:
+        """The names of the tensors that are averaged."""
+        return [f"w{index}" for index in range(self.tensors)] + [BUFFER] * bool(self.variance)
 
     def build_model(self, peer: int) -> nn.ParameterDict:
         """Return a peer's untrained model."""
         tensors = self._initial(peer).items()
-        return nn.ParameterDict({name: nn.Parameter(each.clone(), name != "frozen") for name, each in tensors})
+        model = nn.ParameterDict({name: nn.Parameter(each.clone(), name != "frozen") for name, each in tensors})
+        if self.variance:
+            model.register_buffer(BUFFER, torch.ones(SIZE))
+        return model
 
     def backward(self, model: nn.ParameterDict, peer: int, generator: torch.Generator, size: float) -> float:
         """Set the gradients of one batch, and return its loss.
@@ -60,12 +78,9 @@ class Task:
         gradients = size * errors + math.sqrt(size) * self.noise * torch.randn(errors.shape, generator=generator)
         for index in range(self.tensors):
             model[f"w{index}"].grad = gradients[index] if index < self.moving else torch.zeros(SIZE)
+        if self.variance:
+            model.get_buffer(BUFFER).lerp_(self.variance * (0.5 + torch.rand(SIZE, generator=generator)), 0.3)
         return MIN_LOSS + float(errors.square().mean())
-
-    def solve(self, model: nn.ParameterDict) -> None:
-        """Set a model to the optimum."""
-        for index, row in enumerate(self._optimum(None)):
-            model[f"w{index}"].data.copy_(row)
 
     def eval_fn(self, model: nn.ParameterDict, peer: int | None) -> Callable[[], float]:
         """Return the validation loss on a peer's own data, or on the data of all peers if `peer` is None."""
@@ -73,16 +88,24 @@ class Task:
 
     def loss(self, model: Model) -> float:
         """Return the loss on the data of all peers."""
-        return MIN_LOSS + float(self._errors(model, self._optimum(None)).square().mean())
+        return MIN_LOSS + self._measure_error(model)
 
     def progress(self, model: Model) -> float:
         """Return the fraction of the way to the optimum that a model has covered: about 0 at first, and at most 1."""
-        return 1 - float(self._errors(model, self._optimum(None)).square().mean().sqrt())
+        return 1 - math.sqrt(self._measure_error(model))
 
     def divergence(self, one: Model, other: Model) -> float:
-        """Return the distance between two models, including frozen tensors, relative to the distance trained."""
+        """Return the distance between the parameters of two models, relative to the distance trained.
+
+        Frozen parameters are included. If the relative distance between the buffers is larger, it is returned instead.
+        """
         trained = max(min(_distance(each, self._initial(peer)) for peer in range(self.peers)) for each in (one, other))
-        return _distance(one, other) / max(trained, 1e-3)
+        buffers = float(one[BUFFER].dist(other[BUFFER]) / one[BUFFER].norm()) if self.variance else 0.0
+        return max(_distance(one, other) / max(trained, 1e-3), buffers)
+
+    def _measure_error(self, model: Model) -> float:
+        errors = self._errors(model, self._optimum(None))
+        return float((errors if self.friend is None else errors[:, :-FRIEND_ELEMENTS]).square().mean())
 
     def _errors(self, model: Model, optimum: Tensor) -> Tensor:
         return torch.stack([model[f"w{index}"].detach() for index in range(self.moving)]) - optimum
@@ -91,6 +114,8 @@ class Task:
         rows = self.norm * _normal(self.seed, 0) + _normal(self.seed, 1)
         if peer is not None:
             rows += self.heterogeneity * _normal(self.seed, 100 + peer)
+        if peer is not None and peer == self.friend:
+            rows[:, -FRIEND_ELEMENTS:] += FRIEND_OFFSET
         return rows[: self.moving]
 
     def _initial(self, peer: int) -> dict[str, Tensor]:
@@ -109,4 +134,4 @@ def _normal(seed: int, stream: int) -> Tensor:
 
 
 def _distance(one: Model, other: Model) -> float:
-    return math.hypot(*(float(torch.dist(one[name], other[name])) for name in one))
+    return math.hypot(*(float(torch.dist(one[name], other[name])) for name in one if name != BUFFER))

@@ -36,7 +36,7 @@ def format_history(history: History, verbose: bool = False) -> Iterator[str]:
     run = plan.run
     yield f"seed {plan.seed}: {run.rounds} rounds of {plan.round_s:g} s, {run.inner_steps=}, {run.tokens=}"
     yield f"  {plan.has_organizer=}, {plan.validation=}, {plan.share_frozen=}"
-    yield from (f"  {each}" for each in (run.exchange, plan.task, *plan.peers))
+    yield from (f"  {each}" for each in (run.exchange, plan.task, *plan.machines))
     formats = _FORMATS | _VERBOSE_FORMATS if verbose else _FORMATS
     for time_s, who, kind, content in history.timeline:
         if isinstance(content, str) or content["event"] in formats:
@@ -58,9 +58,9 @@ def digest(history: History) -> str:
 
 def _anonymize(history: History, text: str) -> str:
     """Replace peer ids by names, and remove the temporary folder from paths."""
-    for life in history.lives:
+    for life in (*history.lives, *history.auxiliary_lives, *history.intruder_lives):
         text = text.replace(life.peer_id, life.peer_id[:8]).replace(
-            life.peer_id[:8], history.plan.peers[life.peer].name
+            life.peer_id[:8], history.plan.machines[life.peer].name
         )
     return re.sub(r"/[^\s'\"]*/history-\w+/", "", text)
 

@@ -31,7 +31,7 @@ from peer.membership.member_list import MemberList
 from peer.net.base import Member, Serve, Stream
 from peer.net.identity import Identity
 from peer.net.memory_network import Connection, MemoryHub, MemoryNetwork
-from peer.replica.checkpoints import checkpoint
+from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.replica import Replica
 from peer.replica.state import state_of
 from peer.replica.validator import Validator
@@ -44,7 +44,6 @@ from peer.statesync.state_file import StateFile
 from peer.system import runtime
 from peer.system.home import Home
 from tests.histories.history import ExportResult, History, Life, SwarmExport
-from tests.histories.intruder import APPOINTED, Intrusion
 from tests.histories.shadow import ShadowTracers
 from tests.histories.task import LR, Model
 
@@ -70,7 +69,8 @@ class World:
         self._exports = count()
         self.without_streams: set[str] = set()
         self.without_dht: dict[str, dict[tuple[str, str], Member]] = {}  # with the records from before the cut
-        self.machines = [Machine(self, index) for index in range(len(plan.peers) + len(plan.auxiliaries))]
+        self.machines = [Machine(self, index) for index in range(len(plan.machines))]
+        self.intruders = [each for each in self.machines if each.is_intruder]
         self.trainers = self.machines[: len(plan.peers)]
         self.undialable = {each.peer_id for each in self.machines if not each.plan.is_dialable}
         self.run = self.machines[0].create_run() if plan.has_organizer else plan.run
@@ -78,7 +78,6 @@ class World:
 
     def _appoint_auxiliaries(self) -> None:
         appointed = [each.peer_id for each in self.machines if each.is_auxiliary]
-        appointed += [APPOINTED for each in self.plan.faults if isinstance(each, Intrusion) and each.name == APPOINTED]
         if appointed:
             home = self.machines[0].home
             store = AmendmentStore(self.run, home.amendment(self.run.run_id))
@@ -168,8 +167,9 @@ class Machine:
     def __init__(self, world: World, index: int) -> None:
         self.world = world
         self.index = index
-        self.plan = (*world.plan.peers, *world.plan.auxiliaries)[index]
-        self.is_auxiliary = index >= len(world.plan.peers)
+        self.plan = world.plan.machines[index]
+        self.is_intruder = self.plan in world.plan.intruders
+        self.is_auxiliary = self.plan in world.plan.auxiliaries or (self.is_intruder and world.plan.appoints_intruders)
         self.home = Home(world.folder / self.plan.name)
         self.peer_id = Identity.load(self.home.path).peer_id
         self.conditions = Counter[str]()
@@ -294,14 +294,14 @@ class Process(_SkewedProcess):
         self.life = life
         self.history = world.history
         self.max_job_s = machine.plan.max_job_s
-        self.model = world.plan.task.build_model(0 if machine.is_auxiliary else machine.index)
+        self.model = world.plan.task.build_model(machine.index if machine.index < len(world.trainers) else 0)
         momentum = world.plan.momentum
         trained = [each for each in self.model.values() if each.requires_grad]
         self.inner = torch.optim.SGD(trained, lr=LR * (1 - momentum), momentum=momentum)
         self.set_aside: Model | None = None
         self.replacement: tuple[Model, Model] | None = None
         self.shadow = world.shadow
-        self._remember(dict(self.model.items()))
+        self._remember(self.model.state_dict())
         self.inner.register_step_post_hook(lambda *_: self._trace_step())
         self.network = FaultyNetwork(self)
         self.swarm = peer.Swarm(
@@ -315,7 +315,8 @@ class Process(_SkewedProcess):
         )
         life.resumable = self._read_checkpoint()
         world.processes.append(self)
-        (self.history.auxiliary_lives if machine.is_auxiliary else self.history.lives).append(life)
+        honest_lives = self.history.auxiliary_lives if machine.is_auxiliary else self.history.lives
+        (self.history.intruder_lives if machine.is_intruder else honest_lives).append(life)
         self.history.note(life.name, "process", f"starts as {machine.peer_id[:8]}")
         self.script = self.start_thread(self._run_script)
 
@@ -346,7 +347,7 @@ class Process(_SkewedProcess):
 
     def copy_model(self) -> Model:
         """Return a copy of the model's present tensors. An auxiliary peer has its own once it has joined."""
-        tensors = dict((self.set_aside or self.model).items())
+        tensors = dict(self.set_aside or self.model.state_dict())
         if self.machine.is_auxiliary and self.life.logged("state-decision") + self.life.logged("start"):
             assert self.swarm.node.components is not None
             tensors |= self.swarm.node.components.replica.state.model_tensors
@@ -374,7 +375,7 @@ class Process(_SkewedProcess):
     def _trace_step(self) -> None:
         if self.shadow:
             self.shadow.add_step(self.life, self.history.now_s)
-            self._remember(dict(self.model.items()))
+            self._remember(self.model.state_dict())
 
     def _remember(self, weights: Model) -> None:
         if self.shadow:
@@ -389,6 +390,9 @@ class Process(_SkewedProcess):
         life = self.life
         life.ended_s = self.history.now_s
         life.saved = self._read_checkpoint()
+        if (node := self.swarm._node) and node.components:
+            life.counter = node.components.replica.state.counter
+            life.generation = node.components.replica.state.generation
         self.history.note(life.name, "process", f"{life.ending}: {life.error or f'one model: {life.is_one_model}'}")
         self.machine.process = None
         self.machine.world.record_groups()
@@ -435,7 +439,7 @@ class Process(_SkewedProcess):
                 self.life.has_ended_early = not opt.finished
                 break
             loss = plan.task.backward(self.model, self.machine.index, generator, size)
-            runtime.sleep(script.step_s)
+            runtime.sleep(script.duration_s(step))
             while self.has("stalled"):
                 runtime.sleep(1.0)
             self.raise_if_faulty("script")
@@ -477,6 +481,16 @@ class Process(_SkewedProcess):
                 self.machine.world.changed.set()
             elif record["event"] == "state-decision" and record["replaced"]:
                 self.life.adopted.append((self.history.now_s, record["source"], self._measure_progress()))
+                self._look_for_copy()
+
+    def _look_for_copy(self) -> None:
+        """Record whether the model that has just been replaced is on the disk."""
+        assert self.replacement is not None
+        copies = [each for each in checkpoint_list.entries(self.machine.home.path) if each.kind == "replaced"]
+        for entry in copies[:1]:
+            weights = checkpoint.read(entry.path, entry.run_id, checkpoint.MODEL_PARTS).state.weights
+            if all(torch.equal(each, self.replacement[0][name]) for name, each in weights.items()):
+                self.life.copies_s.append(self.history.now_s)
 
     def _measure_progress(self) -> float:
         return self.history.plan.task.progress(self.copy_model())
@@ -576,7 +590,6 @@ def _observe_weights() -> Iterator[None]:
         patch.object(Batch, "gather", gather),
         patch.object(Replica, "add_delta", add_delta),
         patch.object(Replica, "load_state", observe_load(Replica.load_state)),
-        patch.object(Replica, "restore_weights", observe_load(Replica.restore_weights)),
         patch.object(Validator, "measure_privately", measure_privately),
     ):
         yield
