@@ -97,9 +97,9 @@ def _find_cause(view: SwarmView, group: Group) -> Cause | None:
     if len(view.find_critics({view.peer_id, *view.partners}, own) & group.holders) > len(view.partners):
         return Cause.REJECTED
     if view.has_strayed and view.can_average(own, theirs):
-        if len(group.holders) > 1:
+        if len(group.holders) > 1 and not own.has_clearly_more_work(theirs):
             return Cause.STRAYED
-        return Cause.REJECTED if view.can_measure else None  # Only the loss can tell which of two peers has strayed.
+        return Cause.REJECTED if view.can_measure else None  # Only the loss can tell which side is at fault.
     return None
 
 

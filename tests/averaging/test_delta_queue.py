@@ -15,6 +15,7 @@ from peer.averaging import delta as delta_module
 from peer.averaging.delta import Delta, SlicedModel
 from peer.averaging.score import Effect
 from peer.net.memory_network import MemoryHub
+from peer.net.records.summary import Stage
 from peer.net.wire.peer_pb2 import Message
 from peer.run.definition import ExchangeConfig
 from tests.averaging.exchange_peer import RUN, ExchangePeer, shared_weights, training, until
@@ -64,7 +65,7 @@ async def test_a_late_delta_changes_neither_final_nor_replaced_weights(tmp_path:
     async def change_the_state(stream: FaultyStream, message: Message, sending: bool) -> Message:
         if message.HasField("done") and change == "final":
             ann.replica.end_loop()
-            ann.replica.finalize()
+            ann.replica.conclude(Stage.FINAL)
         elif message.HasField("done"):
             ann.replica.catch_up(replace(ann.state, generation=1))
         return message

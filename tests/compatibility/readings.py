@@ -37,7 +37,7 @@ from peer.net.join_link import JoinLink
 from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.net.wire.peer_pb2 import DESCRIPTOR, AmendmentUpdate, Message
 from peer.replica.checkpoints import checkpoint, checkpoint_list
-from peer.replica.fingerprinting import project_frozen, project_weights
+from peer.replica.fingerprinting import project_normalized, project_parameters
 from peer.replica.state import State, Tensors, hash_model, hash_tensors, shapes_of
 from peer.run.amendment_store import AmendmentStore
 from peer.run.invitations import invite
@@ -386,7 +386,7 @@ async def home(recording: Recording) -> Any:
     return {
         "hashes": [hash_model(state), hash_tensors(state.anchor), *map(hash_tensors, state.inner.values())],
         "counters": [state.round, state.step, state.work, state.tokens, state.shard, state.init_hash],
-        "fingerprint": [project_weights(state.weights), project_frozen(state.weights)],
+        "fingerprint": [project_parameters(state.weights), project_normalized(state.weights)],
         "settings": [config.max_upload, config.quota, config.port, config.lan],
         "status": [status.run_id, status.round, status.checkpoint_round, status.link],
     }

@@ -24,7 +24,6 @@ from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
 from peer.errors import OutOfMemory, ProtocolError
 from peer.lm.optim.config import InnerConfig
-from peer.net.records.summary import CLEAR_MARGIN
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.checkpoints.checkpointer import Checkpointer
 from peer.replica.outer_step import outer_step
@@ -292,8 +291,6 @@ def test_a_validation_is_skipped() -> None:
     def prepare() -> tuple[Peer, Callable[[], object]]:
         def validate() -> None:
             peer.validator.validate(1.0)
-            if (before := peer.validator.remember_model()) is not None:
-                peer.validator.restore_if_better(before)
             assert peer.replica.weights_status == "trained"
 
         peer = Peer()
@@ -326,7 +323,7 @@ def test_a_donors_state_is_adopted_only_after_it_has_been_measured(optimizer: st
     donor = Peer(optimizer, seed=8)
     claim(donor.replica, 50, 10**6)
     served = on_host(donor.replica.capture())
-    ahead = Challenger(Group(frozenset({"ben", "cat"}), donor.replica.summary), Cause.MORE_WORK, CLEAR_MARGIN)
+    ahead = Challenger(Group(frozenset({"ben", "cat"}), donor.replica.summary), Cause.MORE_WORK)
     actions = []
 
     def prepare() -> tuple[Peer, Callable[[], object]]:

@@ -177,10 +177,10 @@ def _vary_hardware(rng: random.Random, plan: Plan) -> Plan:
 def _vary_scripts(rng: random.Random, plan: Plan) -> Plan:
     """Add large buffers, steps of uneven length, and a friend with other data."""
     peers = tuple(replace(each, burst=rng.choice((3, 4))) if rng.random() < 0.15 else each for each in plan.peers)
-    has_friend = plan.run.exchange.non_iid and rng.random() < 0.5
-    task = replace(
-        plan.task, variance=rng.choice((0.0, 0.0, 0.0, 1e4)), friend=rng.randrange(len(peers)) if has_friend else None
-    )
+    is_mixed = plan.run.exchange.non_iid and rng.random() < 0.5
+    task = replace(plan.task, variance=rng.choice((0.0, 0.0, 0.0, 1e4)))
+    if is_mixed:
+        task = replace(task, heterogeneity=0.1, friend=rng.randrange(len(peers)))
     return replace(plan, peers=peers, task=task)
 
 
@@ -230,8 +230,10 @@ def _add_auxiliaries(rng: random.Random, seed: int) -> Plan:
         for name in ("aux", "bux")[: rng.choice((0, 1) if is_dishonest else (1, 1, 2))]
     ]
     faults = list(plan.faults)
-    for kind in rng.choices((Leave, Crash, Pause, Sleep, SlowConnection), k=len(auxiliaries) * rng.randint(0, 2)):
-        faults.append(replace(_draw_fault(rng, kind, 1, run_s), peer=len(plan.peers) + rng.randrange(len(auxiliaries))))
+    faults += [
+        replace(_draw_fault(rng, kind, 1, run_s), peer=len(plan.peers) + rng.randrange(len(auxiliaries)))
+        for kind in rng.choices((Leave, Crash, Pause, Sleep, SlowConnection), k=len(auxiliaries) * rng.randint(0, 2))
+    ]
     return replace(plan, auxiliaries=tuple(auxiliaries), faults=tuple(sorted(faults, key=lambda fault: fault.at_s)))
 
 

@@ -17,6 +17,9 @@ from tests.histories.generate import Plan
 from tests.histories.task import Model
 from tests.histories.work import Work
 
+MORE_WORK = 0.10
+"""A peer keeps its model instead of the final one if it has this much more work."""
+
 
 class Entry(NamedTuple):
     """One line of the timeline. `content` is a record of the event log if `kind` is "event", and text otherwise."""
@@ -178,6 +181,12 @@ class History:
     def note(self, who: str, kind: Literal["fault", "process", "message", "event"], content: str | EventRecord) -> None:
         """Add a line to the timeline."""
         self.timeline.append(Entry(self.now_s, who, kind, content))
+
+    def has_kept_more_work(self, life: Life) -> bool:
+        """Return whether a peer has ended unconfirmed, with clearly more work than a model that was confirmed."""
+        final = [each for each in self.lives if each.is_one_model and each.generation == life.generation]
+        has_more = any(life.counter.total > (1 + MORE_WORK) * each.counter.total for each in final)
+        return has_more and not life.is_one_model
 
     def contacts(self, one: Life, other: Life) -> Iterator[tuple[float, float]]:
         """Yield the start and the end of each period in which two peers were online and could reach each other."""

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from peer.errors import ConfigError
 from tests.histories.faults import Amend, Error, FullDisk, LostDisk, Partition, Stall
-from tests.histories.history import History, Life
+from tests.histories.history import MORE_WORK, History, Life
 from tests.histories.work import UNCOUNTED_SWEEPS
 from tests.histories.world import InjectedError
 
@@ -23,9 +23,6 @@ MAX_DIVERGENCE = 0.06
 
 BETTER = 0.10
 """A peer may refuse a final model whose loss is this much higher than that of its own."""
-
-MORE_WORK = 0.10
-"""A peer keeps its model instead of the final one if it has this much more work."""
 
 GOOD_PROGRESS = 0.5
 """Progress beyond this value depends on the noise of the last steps, and on whose data they have used."""
@@ -452,18 +449,16 @@ def _have_failed_to_merge(history: History, one: Life, other: Life) -> bool:
 
 
 def _has_kept_better(history: History, life: Life, partner: Life) -> bool:
-    """Return whether a peer has refused a clearly worse model, and does not claim to have the swarm's.
+    """Return whether a peer has refused a model with a clearly higher loss or less work, and has said so.
 
-    A peer that cannot measure a loss compares token counts instead, so the model that it keeps may be barely better.
+    A run ends once, and nobody gives up clearly more work for a final model. Such a peer thus cannot agree with the
+    others until an organizer extends the run.
     """
     if life.model is None or partner.model is None:
         return False
     plan = history.plan
-    is_guessing = (plan.validation == "none" or plan.run.exchange.non_iid) and life.logged(
-        "state-decision", reason="worse"
-    )
-    is_better = plan.task.loss(partner.model) > (1 if is_guessing else 1 + BETTER) * plan.task.loss(life.model)
-    return is_better and not life.is_one_model
+    is_better = plan.task.loss(partner.model) > (1 + BETTER) * plan.task.loss(life.model)
+    return (is_better and not life.is_one_model) or history.has_kept_more_work(life)
 
 
 def _is_clearly_worse(progress: float, reference: float) -> bool:

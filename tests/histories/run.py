@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from peer.simulation.virtual_runtime import VirtualLoop, run_virtual
-from tests.histories.faults import Fault
+from tests.histories.faults import Fault, amend
 from tests.histories.generate import FIRST_AUXILIARY_SEED, FIRST_LARGE_SEED, Plan
 from tests.histories.history import History
 from tests.histories.shadow import ShadowTracers
@@ -72,8 +72,19 @@ async def _run(history: History, folder: Path) -> None:
             machine.plan = replace(machine.plan, serve=True, max_steps=None)
             machine.start()
         await _finish(world)
+        if plan.has_organizer and any(history.has_kept_more_work(each.lives[-1]) for each in world.trainers):
+            await _extend(world, honest)
     history.leftovers += [f"thread {thread.name}" for thread in loop.threads]
     history.leftovers += [f"task {task.get_coro()}" for task in asyncio.all_tasks() - {asyncio.current_task()}]
+
+
+async def _extend(world: World, machines: list[Machine]) -> None:
+    """Follow the advice of a peer that has more work than the final model."""
+    round = max(record["round"] for life in world.history.lives for _, record in life.logged("stop"))
+    amend(world, lambda draft: replace(draft, rounds=round + 1, tokens=None, decay=None))
+    for machine in machines:
+        machine.start()
+    await _finish(world)
 
 
 async def _finish(world: World) -> None:

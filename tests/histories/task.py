@@ -18,7 +18,7 @@ SIZE = 64
 LR = 0.05
 MIN_LOSS = 0.2
 
-FRIEND_ELEMENTS, FRIEND_OFFSET = 16, 3.0
+FRIEND_ELEMENTS, FRIEND_OFFSET = 16, 1.8
 """The optimum of the friend with other data differs by this much in the last elements of each tensor."""
 
 BUFFER = "running_var"

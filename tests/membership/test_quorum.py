@@ -13,7 +13,7 @@ from peer.membership.quorum import ABSENCE_S, MAX_VOTERS, Presence, Quorum, Resu
 from peer.net.dht_keys import key_of
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
-from peer.net.records.summary import StateSummary
+from peer.net.records.summary import Stage, StateSummary
 
 
 def ballots(yes: int, no: int = 0, silent: int = 0) -> dict[str, bool | None]:
@@ -83,7 +83,9 @@ def test_only_the_side_of_the_public_node_forgets_the_other(members: int, side: 
 def test_those_who_are_gone_do_not_displace_those_who_are_online() -> None:
     quorum = Quorum()
     for day in range(20):
-        visitors = records(range(50 * day, 50 * day + 50), day, StateSummary(is_final=day % 2 == 0))
+        visitors = records(
+            range(50 * day, 50 * day + 50), day, StateSummary(stage=Stage.TRAINING if day % 2 else Stage.FINAL)
+        )
         quorum = quorum.observe([*visitors, *records("abcde", day)], day)
         assert set(quorum.select(Presence.ONLINE)) == {*"abcde", *(each.peer_id for each in visitors)}
     assert len(quorum.known) <= 3 * MAX_VOTERS

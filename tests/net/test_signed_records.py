@@ -22,7 +22,7 @@ from peer.net.dht import (
 )
 from peer.net.identity import Identity
 from peer.net.records.fingerprint import SIZE, Fingerprint
-from peer.net.records.summary import StateSummary
+from peer.net.records.summary import Stage, StateSummary
 from peer.net.records.validation import Validation
 from peer.net.version import PROTOCOL, Version
 from peer.net.wire.peer_pb2 import Record, SignedRecord
@@ -159,8 +159,8 @@ def test_the_record_of_a_finished_peer_with_many_addresses_is_within_the_size_li
     places = [place] * 6 + [f"{place}/{ME.public_key.hex()}"] * 2
     fingerprint = Fingerprint((1.0,) * SIZE, (1.0,) * SIZE)
     validation = Validation(2.0, 10**6, ME.peer_id)
-    summary = StateSummary(10**6, 2**62, validation, "trained", 10**15, "a" * 16, 1e5, True, True)
-    summary = replace(summary, fingerprint=fingerprint, has_succeeded=True, recent_tokens=10**12)
+    summary = StateSummary(10**6, 2**62, validation, "trained", 10**15, "a" * 16, 1e5, Stage.FINAL)
+    summary = replace(summary, fingerprint=fingerprint, rejected=("a" * 12,) * 4, recent_tokens=10**12)
     claims = Claims(2.0, 1e5, 1e8, (ME.peer_id,) * 4, summary)
     addresses = tuple(with_key(ME.public_key, each) for each in places)
     member = replace(MEMBER, run_id="r" * 32, addresses=addresses, round=10**6, claims=claims)

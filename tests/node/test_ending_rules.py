@@ -15,7 +15,7 @@ from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.net.records.fingerprint import SIZE, Fingerprint
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
-from peer.net.records.summary import StateSummary
+from peer.net.records.summary import Stage, StateSummary
 from peer.node.ending import MIN_PATIENCE_S
 from peer.run.amendment import Amendment, Rollback
 from peer.system import runtime
@@ -25,7 +25,7 @@ from tests.support.script import Script
 pytestmark = pytest.mark.virtual
 
 RUN = peer.Run("ending", rounds=12, round_seconds=2)
-FINAL = StateSummary(is_done=True, is_final=True, fingerprint=Fingerprint((1.0,) * SIZE, (0.0,) * SIZE))
+FINAL = StateSummary(stage=Stage.FINAL, fingerprint=Fingerprint((1.0,) * SIZE, (0.0,) * SIZE))
 
 
 def publish(hub: MemoryHub, summary: StateSummary, has_left: bool = False, life_s: float = LIFE_S) -> None:
@@ -57,7 +57,7 @@ async def test_silence_counts_only_while_this_peer_is_awake_and_reaches_the_publ
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("round", "is_one_model"), [(6, True), (7, False), (12, False)])
-async def test_a_final_model_votes_unless_this_peer_has_trained_far_past_it(
+async def test_a_final_model_is_binding_unless_this_peer_has_trained_far_past_it(
     tmp_path: Path, round: int, is_one_model: bool
 ) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
@@ -99,13 +99,14 @@ async def test_a_peer_waits_for_a_partner_only_while_that_partner_completes_roun
     ann = Script(swarm, "ann")
     await ann.reach(RUN.rounds - 4)
     began_s = runtime.monotonic()
-    while not (ann.result.done() or (ann.swarm.node.components and ann.swarm.node.components.replica.status.is_final)):
+    assert ann.swarm.node.components is not None
+    while ann.swarm.node.components.replica.stage < Stage.UNCONFIRMED:
         publish(
             swarm.hub,
             StateSummary(min(RUN.rounds - 1, RUN.rounds - 5 + int((runtime.monotonic() - began_s) / round_s))),
         )
         await asyncio.sleep(1)
-    assert swarm.hub.records[RUN.run_id, "ann"].summary.is_final  # Its vote is published at once.
+    assert swarm.hub.records[RUN.run_id, "ann"].summary.stage is Stage.UNCONFIRMED  # Its vote is published at once.
     last_round_s = 4 * round_s if round_s < MIN_PATIENCE_S else 8
     assert MIN_PATIENCE_S <= runtime.monotonic() - began_s - last_round_s <= 3 * MIN_PATIENCE_S
     await ann.stop()

@@ -9,13 +9,12 @@ from pathlib import Path
 import pytest
 
 import peer
-from peer.membership.final_model import FinalModel
 from peer.membership.member_list import MemberList
 from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.net.records.fingerprint import MAX_DISTANCE, SIZE, Fingerprint
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
-from peer.net.records.summary import StateSummary
+from peer.net.records.summary import Stage, StateSummary
 from peer.run.access import AccessList
 from peer.run.amendment import Amendment, Rollback
 from tests.support.memory_swarm import MemorySwarm
@@ -26,9 +25,7 @@ pytestmark = pytest.mark.virtual
 
 RUN = peer.Run("final", rounds=12, round_seconds=2)
 ORIGIN = (0.0,) * SIZE
-SUCCESS = StateSummary(
-    RUN.rounds, is_done=True, is_final=True, has_succeeded=True, fingerprint=Fingerprint((1.0,) * SIZE, ORIGIN)
-)
+SUCCESS = StateSummary(RUN.rounds, stage=Stage.FINAL, fingerprint=Fingerprint((1.0,) * SIZE, ORIGIN))
 NIGHT_S = 8 * 3600.0
 
 
@@ -97,29 +94,14 @@ async def test_a_success_is_not_taken_back(tmp_path: Path, serve: bool) -> None:
     ann = Script(swarm, "ann", serve=serve)
     await asyncio.sleep(LIFE_S)
     assert await ann.stop()
-    assert swarm.hub.records[RUN.run_id, "ann"].summary.has_succeeded
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("names", "is_visible", "succeeds"), [(["eve"], True, True), (["eve"], False, True), (["dan", "eve"], False, False)]
-)
-async def test_one_member_has_no_veto_over_peers_that_were_present(
-    tmp_path: Path, names: list[str], is_visible: bool, succeeds: bool
-) -> None:
-    swarm = MemorySwarm(tmp_path, RUN)
-    scripts = [Script(swarm, name) for name in ("ann", "ben")]
-    await scripts[0].reach(8)
-    for name in names:
-        publish(swarm.hub, name, SUCCESS, 0.0 if is_visible else 2 * LIFE_S)
-    assert await finish(scripts) == [succeeds] * 2
+    assert swarm.hub.records[RUN.run_id, "ann"].summary.stage is Stage.FINAL
 
 
 @pytest.mark.parametrize(
     ("summary", "amendment", "is_binding"),
     [
         pytest.param(SUCCESS, Amendment(), True, id="success"),
-        pytest.param(replace(SUCCESS, has_succeeded=False), Amendment(), False, id="unconfirmed"),
+        pytest.param(replace(SUCCESS, stage=Stage.UNCONFIRMED), Amendment(), False, id="unconfirmed"),
         pytest.param(replace(SUCCESS, round=RUN.rounds - 1), Amendment(), False, id="loop ended early"),
         pytest.param(SUCCESS, Amendment(7, rounds=RUN.rounds + 1), False, id="extended"),
         pytest.param(SUCCESS, Amendment(7, rollback=Rollback(7, 1, "0" * 64)), False, id="rolled back"),
@@ -131,11 +113,11 @@ async def test_only_a_success_at_the_present_end_is_binding(
 ) -> None:
     hub = MemoryHub()
     members = MemberList(MemoryNetwork(hub, "ann"), RUN)
-    final_model = FinalModel(members, RUN)
     publish(hub, "b" * 32, StateSummary.from_wire(summary.to_wire()), NIGHT_S)
-    await final_model.look_up()
+    await members.find_last_records()
     members.amendments.current = amendment
-    assert bool(final_model.find_finishers(StateSummary(), ORIGIN)) == is_binding
+    await members.refresh()
+    assert bool(members.find_finishers(StateSummary(), ORIGIN)) == is_binding
 
 
 async def test_a_success_that_was_claimed_too_early_does_not_become_possible_later() -> None:
@@ -147,6 +129,5 @@ async def test_a_success_that_was_claimed_too_early_does_not_become_possible_lat
     publish(hub, "eve", SUCCESS)
     await asyncio.sleep(NIGHT_S)
     publish(hub, "ben", SUCCESS)
-    final_model = FinalModel(members, run)
-    await final_model.look_up()
-    assert list(final_model.find_finishers(StateSummary(), ORIGIN)) == ["ben"]
+    await members.find_last_records()
+    assert list(members.find_finishers(StateSummary(), ORIGIN)) == ["ben"]

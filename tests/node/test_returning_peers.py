@@ -1,4 +1,4 @@
-"""Peers that return or join find the furthest model, and one visitor cannot spoil it while they are away."""
+"""Peers that return or join find the furthest model, even if a faulty member has spoiled it while they were away."""
 
 from __future__ import annotations
 
@@ -81,26 +81,9 @@ async def spend_an_evening(swarm: Volunteers) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("round", "tokens"), [(0, 10**6), (8, 10**6), (984, 0)], ids=["offer", "tokens", "rounds"])
-async def test_a_visitor_cannot_end_the_run_through_the_auxiliary_peer(tmp_path: Path, round: int, tokens: int) -> None:
-    async with volunteers(tmp_path, replace(RUN, tokens=12_000)) as swarm:
-        await spend_an_evening(swarm)
-        eve = swarm.node("eve").replica
-        await swarm.between_steps("eve", lambda state: claim(eve, state.round + round, state.tokens + tokens))
-        await asyncio.sleep(10 * ROUND_S)
-        await swarm.leave("eve")
-        swarm.arrive("ann", "ben")
-        await swarm.train(5, "ann", "ben")
-        for name in ("ann", "ben", SERVER):
-            status = swarm.node(name).replica.status
-            assert 17 < status.round < 30 and status.tokens < 2000 and not status.is_done
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("non_iid", [False, True])
 @pytest.mark.parametrize("lead", [0, 8], ids=["by deltas", "by a download"])
-async def test_the_swarm_returns_to_the_model_from_before_a_visitor(tmp_path: Path, lead: int, non_iid: bool) -> None:
-    async with volunteers(tmp_path, replace(RUN, exchange=replace(RUN.exchange, non_iid=non_iid))) as swarm:
+async def test_an_auxiliary_peer_gives_up_a_model_that_a_faulty_member_has_ruined(tmp_path: Path, lead: int) -> None:
+    async with volunteers(tmp_path) as swarm:
         await spend_an_evening(swarm)
         evening = float(swarm.weights(SERVER).mean())
         eve = swarm.node("eve").replica
@@ -110,10 +93,11 @@ async def test_the_swarm_returns_to_the_model_from_before_a_visitor(tmp_path: Pa
                 swarm.weights("eve").copy_(swarm.weights(SERVER) - (3 if lead else 0.1))
                 await asyncio.sleep(1)
         await swarm.leave("eve")
-        swarm.arrive("ann")
-        await swarm.train(6, "ann")
-        assert [each["reason"] for each in swarm.peers["ann"].events("state-decision")] == ["worse", "more-work"]
-        assert swarm.weights("ann").mean() > evening and swarm.weights(SERVER).mean() > evening
+        swarm.arrive("ben")
+        await swarm.train(6, "ben")
+        assert [each["reason"] for each in swarm.peers["ben"].events("state-decision")] == ["worse"]
+        assert swarm.events(SERVER, "state-decision")[-1]["reason"] == "rejected"
+        assert swarm.weights("ben").mean() > evening and swarm.weights(SERVER).mean() > evening
 
 
 @pytest.mark.slow

@@ -11,8 +11,9 @@ from torch import Tensor
 
 from peer.errors import ProtocolError
 from peer.net.records.fingerprint import MAX_FROZEN_DISTANCE, Fingerprint
-from peer.net.records.summary import StateSummary
-from peer.replica.fingerprinting import project_frozen, project_weights
+from peer.net.records.summary import Stage, StateSummary
+from peer.replica.fingerprinting import measure_fingerprint, project_normalized, project_parameters
+from peer.replica.state import State
 from peer.replica.state import Tensors
 
 SHAPES = {"embedding": (3000, 256), "matrix": (256, 1024), "first_norm": (256,), "second_norm": (256,), "scale": ()}
@@ -43,7 +44,7 @@ def test_the_distance_is_estimated_within_a_third(change: str) -> None:
     one, other = random_model(0), random_model(0)
     for part in CHANGES[change](other):
         part.add_(0.1)
-    estimate = math.dist(project_weights(one), project_weights(other))
+    estimate = math.dist(project_parameters(one), project_parameters(other))
     assert estimate == pytest.approx(true_distance(one, other), rel=1 / 3)
 
 
@@ -52,8 +53,8 @@ def test_the_yardstick_is_the_distance_trained(trained: float, apart: float, is_
     initial = random_model(0)
     one = {name: initial[name] + each for name, each in random_model(1, trained).items()}
     other = {name: one[name] + each for name, each in random_model(2, apart).items()}
-    fingerprints = [Fingerprint(project_weights(each), project_frozen({})) for each in (one, other)]
-    assert fingerprints[0].matches(fingerprints[1], project_weights(initial)) == is_same
+    fingerprints = [Fingerprint(project_parameters(each), project_normalized({})) for each in (one, other)]
+    assert fingerprints[0].matches(fingerprints[1], project_parameters(initial)) == is_same
 
 
 @pytest.mark.parametrize(
@@ -69,7 +70,7 @@ def test_the_yardstick_is_the_distance_trained(trained: float, apart: float, is_
 def test_frozen_tensors_may_differ_only_by_rounding(change: Callable[[str, Tensor], Tensor], is_same: bool) -> None:
     one = random_model(0)
     other = {name: change(name, tensor) for name, tensor in one.items()}
-    assert (math.dist(project_frozen(one), project_frozen(other)) <= MAX_FROZEN_DISTANCE) == is_same
+    assert (math.dist(project_normalized(one), project_normalized(other)) <= MAX_FROZEN_DISTANCE) == is_same
 
 
 def test_a_fingerprint_of_unusual_tensors_survives_the_wire() -> None:
@@ -80,7 +81,9 @@ def test_a_fingerprint_of_unusual_tensors_survives_the_wire() -> None:
         "empty": torch.empty(0, 3),
         "phases": torch.ones(2, dtype=torch.complex64),
     }
-    summary = StateSummary(is_final=True, fingerprint=Fingerprint(project_weights(tensors), project_frozen(tensors)))
+    summary = StateSummary(
+        stage=Stage.FINAL, fingerprint=Fingerprint(project_parameters(tensors), project_normalized(tensors))
+    )
     assert StateSummary.from_wire(summary.to_wire()) == summary
 
 
@@ -88,3 +91,12 @@ def test_a_fingerprint_of_unusual_tensors_survives_the_wire() -> None:
 def test_an_invalid_fingerprint_is_refused(values: list[float]) -> None:
     with pytest.raises(ProtocolError):
         StateSummary.from_wire(StateSummary(fingerprint=Fingerprint(values, [0.0] * 64)).to_wire())
+
+
+@pytest.mark.parametrize("changed", ["weight", "running_mean"])
+def test_a_large_buffer_hides_no_difference(changed: str) -> None:
+    initial = {"weight": torch.zeros(64), "running_mean": torch.zeros(64), "running_var": torch.ones(64)}
+    trained = {"weight": torch.ones(64), "running_mean": torch.ones(64), "running_var": torch.full((64,), 1e4)}
+    one, other = (measure_fingerprint(State(each)) for each in (trained, trained | {changed: 1.1 * trained[changed]}))
+    origin = project_parameters(initial)
+    assert one.matches(one, origin) and not one.matches(other, origin)

@@ -60,11 +60,7 @@ def test_without_free_memory_the_own_weights_wait_on_disk(tmp_path: Path, monkey
     replica = ManualReplica(Run("test", rounds=10, inner_steps=1), {"w": weight})
     validator = Validator(replica, evaluate, print, folder=tmp_path)
     assert validator.measure_privately({"w": torch.full((1000,), 3.0)}) == 3
-    before = validator.remember_model()
-    assert before is not None
-    weight.mul_(5)
-    validator.restore_if_better(before)
-    assert weight.eq(1).all() and files == [1, 0, 1]
+    assert weight.eq(1).all() and files == [1]
 
     with limit_file_size(100), pytest.raises(OutOfMemory, match="nor on the disk"):
         temporary_copy({"w": weight}, tmp_path)

@@ -98,8 +98,6 @@ class FakeDonor:
         if message.HasField("summary_request"):
             await self.server.serve_summary(stream)
             return
-        if message.HasField("witness_request"):
-            await self.server.serve_witness(stream, message.witness_request)
         if not message.HasField("state_request"):
             return
         self.served += 1

@@ -1,4 +1,4 @@
-"""A lone stranger or a minority cannot end a run, stall a peer, or make it adopt bad weights."""
+"""A faulty member or a minority cannot stall a peer."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from peer.net.records.validation import Validation
 from peer.net.wire.peer_pb2 import Message
 from peer.node.node import MAX_SHARD_CHANGES
 from peer.statesync.sync import BUSY_S
-from tests.statesync.fake_donor import RUN, FakeDonor, initial_weights, refuse_calls, start_donors
+from tests.statesync.fake_donor import RUN, FakeDonor, refuse_calls, start_donors
 from tests.statesync.joiner import Joiner
 from tests.statesync.test_sync import change_a_shape
 from tests.support.memory_swarm import MemorySwarm
@@ -23,16 +23,6 @@ from tests.support.memory_swarm import MemorySwarm
 pytestmark = pytest.mark.virtual
 
 # ---------------------------------------------------------------- daemons
-
-
-@pytest.mark.parametrize(("round", "scale", "reason"), [(100, 1, "unproven"), (9, 1000, "worse")])
-async def test_a_daemon_trains_despite_a_lone_stranger(tmp_path: Path, round: int, scale: int, reason: str) -> None:
-    swarm = MemorySwarm(tmp_path, RUN)
-    (eve,) = await start_donors(swarm.hub, eve=round)
-    for name, weight in eve.state.weights.items():
-        weight.copy_(scale * initial_weights(1)[name])
-    assert (await swarm.join("ann", rounds=1)).round == 1
-    assert swarm.events("ann", "state-decision")[0]["reason"] == reason
 
 
 async def test_a_stranger_cannot_chase_a_peer_between_shards(tmp_path: Path) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -11,22 +13,26 @@ import torch
 import peer
 from peer.events import Alarm, Event
 from peer.net.records.fingerprint import SIZE
-from peer.net.records.summary import CLEAR_MARGIN, StateSummary
+from peer.net.records.summary import Stage, StateSummary
 from peer.net.records.validation import Validation
 from peer.net.records.work_counter import WorkCounter
+from peer.replica.checkpoints import checkpoint, checkpoint_list
+from peer.replica.checkpoints.checkpointer import Checkpointer
 from peer.replica.replica import Replica
 from peer.replica.state import State
 from peer.replica.validator import Validator
-from peer.statesync.replacement import NOISE_MARGIN, Cause, Challenger
+from peer.statesync.replacement import Cause, Challenger
 from peer.statesync.replacer import RecoveryPolicy, StateReplacer
 from peer.statesync.swarm_view import Group
+from peer.system.event_log import EventLog
 from peer.system.home import Home
 from tests.support.false_claims import claim, counter_of
+from tests.support.small_disk import limit_file_size
 
 RUN = peer.Run("replaced", rounds=10, inner_steps=4)
 HOME = Home("unused")
 GROUP = Group(frozenset("bc"), StateSummary(8, tokens=800, init_hash="a"))
-AHEAD = Challenger(GROUP, Cause.MORE_WORK, CLEAR_MARGIN)
+AHEAD = Challenger(GROUP, Cause.MORE_WORK)
 
 
 def trained_replica(value: float, steps: int, init_hash: str = "a") -> Replica:
@@ -51,7 +57,7 @@ def test_a_loaded_state_equals_the_saved_one_in_every_part() -> None:
     source.state_hooks.append(lambda: {"cursor": 9})
     saved = replace(source.capture(), generation=4, shard=5)
     target.end_loop()
-    target.finalize()
+    target.conclude(Stage.FINAL)
     target.weights_status = "missing"
     changes = Mock()
     target.listeners.append(changes)
@@ -62,7 +68,7 @@ def test_a_loaded_state_equals_the_saved_one_in_every_part() -> None:
     )
     assert replace(loaded, weights={}, anchor={}, inner={}) == replace(saved, weights={}, anchor={}, inner={})
     status = target.status
-    assert (status.weights, status.revision, status.is_final, target.clock.steps) == ("trained", 1, False, 0)
+    assert (status.weights, status.revision, status.stage, target.clock.steps) == ("trained", 1, Stage.FOLLOWING, 0)
     assert changes.called
 
 
@@ -102,36 +108,35 @@ def test_a_state_without_an_optimizer_resets_the_optimizer() -> None:
 def test_a_new_round_reopens_a_final_model_and_outdates_what_was_measured_before() -> None:
     replica = trained_replica(1.0, 1)
     replica.set_round(RUN.rounds)
-    replica.finalize()
+    replica.conclude(Stage.FINAL)
     changes = Mock()
     replica.listeners.append(changes)
     replica.set_round(3)
     status = replica.status
-    assert (status.round, status.tokens, status.is_final, status.revision, changes.called) == (3, 1, False, 2, True)
+    assert (status.round, status.tokens, status.stage, status.revision) == (3, 1, Stage.TRAINING, 2) and changes.called
 
 
 @pytest.mark.parametrize("init_hash", ["a", "b"])
 def test_an_adopted_state_has_the_holders_round_and_the_peers_own_position(init_hash: str) -> None:
     replica, donor = trained_replica(1.0, 2), trained_replica(5.0, 3, init_hash)
     replica.set_shard(3)
-    origin = replica.state.origin
-    state = replace(donor.capture(), round=9, counter=counter_of(10**9), shard=8, origin=(7.0,) * SIZE)
-    group = Group(frozenset("bc"), StateSummary(8, tokens=800, init_hash=init_hash), max_tokens=800)
+    state = replace(donor.capture(), round=9, counter=counter_of(800), shard=8, origin=(7.0,) * SIZE)
+    group = Group(frozenset("bc"), StateSummary(8, tokens=800, init_hash=init_hash))
     assert replacer_of(replica).consider(state, AHEAD._replace(group=group)).replaces
     own = replica.state
     assert torch.equal(own.weights["w"], donor.state.weights["w"])
     assert (own.round, own.tokens, own.step, own.work, own.shard) == (8, 800, 2, 2, 3)
-    assert own.origin == (origin if init_hash == "a" else (7.0,) * SIZE)
+    assert own.origin == (7.0,) * SIZE
 
 
-@pytest.mark.parametrize(("is_done", "is_final", "expected"), [(True, True, (9, 3)), (True, False, (6, 3))])
-def test_a_peer_that_is_done_does_not_go_back_to_the_round_of_a_final_model(
-    is_done: bool, is_final: bool, expected: tuple[int, int]
+@pytest.mark.parametrize(("stage", "expected"), [(Stage.FINAL, (9, 3)), (Stage.FOLLOWING, (6, 3))])
+def test_a_peer_that_has_stopped_does_not_go_back_to_the_round_of_a_final_model(
+    stage: Stage, expected: tuple[int, int]
 ) -> None:
     replica = trained_replica(1.0, 2)
     claim(replica, 9, 90)
     replica.end_loop()
-    summary = StateSummary(6, tokens=60, init_hash="a", is_done=is_done, is_final=is_final)
+    summary = StateSummary(6, tokens=60, init_hash="a", stage=stage)
     replacer_of(replica).consider(
         trained_replica(5.0, 3).capture(), AHEAD._replace(group=Group(frozenset("bc"), summary))
     )
@@ -145,23 +150,37 @@ def test_the_old_weights_are_saved_first_and_a_rollback_forgets_the_best_loss(ge
     monitor = validator.monitor
     saved: list[float] = []
     checkpoints = Mock()
-    for method in (checkpoints.keep_replaced, checkpoints.save_in_background):
-        method.side_effect = lambda state: saved.append(round(state.weights["w"][0].item()))
+
+    def save(state: State) -> bool:
+        saved.append(round(state.weights["w"][0].item()))
+        return True
+
+    checkpoints.keep_replaced.side_effect = checkpoints.save_in_background.side_effect = save
     state = replace(trained_replica(5.0, 1).capture(), generation=generation)
     StateReplacer(validator, HOME, lambda _: None, checkpoints).consider(state, AHEAD)
     assert saved == [1, 5] and (validator.monitor is monitor) == (not generation)
 
 
-@pytest.mark.parametrize("donor_loss", [2.0, 2.99, 3.5, 9.0])
-def test_a_newcomer_with_other_data_adopts_a_model_whatever_it_has_learned_of_that_data(donor_loss: float) -> None:
-    weight = torch.nn.Parameter(torch.full((3,), 3.0))
-    run = replace(RUN, exchange=replace(RUN.exchange, non_iid=True))
-    replica = Replica(run, State({"w": weight}, {}, init_hash="a"), torch.optim.Adam([weight]))
-    replacer = StateReplacer(Validator(replica, lambda: weight[0], lambda _: None), HOME, lambda _: None)
-    group = Group(frozenset("b"), GROUP.summary, sole_trainer="b")
-    assert replacer.consider(
-        trained_replica(donor_loss, 0).capture(), Challenger(group, Cause.UNTRAINED, -NOISE_MARGIN)
-    ).replaces
+@pytest.mark.parametrize(("non_iid", "steps"), [(True, 1), (False, 0)], ids=["other data", "nothing to lose"])
+def test_a_download_is_not_measured_if_its_loss_would_decide_nothing(non_iid: bool, steps: int) -> None:
+    replica = trained_replica(3.0, steps)
+    replica.run = replace(RUN, exchange=replace(RUN.exchange, non_iid=non_iid))
+    eval_fn = Mock()
+    replacer = StateReplacer(Validator(replica, eval_fn, lambda _: None), HOME, lambda _: None)
+    assert replacer.consider(trained_replica(9.0, 1).capture(), AHEAD).replaces and not eval_fn.called
+
+
+def test_a_model_is_kept_if_no_copy_of_it_can_be_saved(tmp_path: Path) -> None:
+    replica = trained_replica(1.0, 2)
+    before = replica.state.weights["w"].detach().clone()
+    with closing(EventLog(tmp_path / "events")) as events, closing(Checkpointer(tmp_path, RUN.run_id, events)) as saver:
+        replacer = StateReplacer(Validator(replica, None, lambda _: None), HOME, lambda _: None, saver)
+        with limit_file_size(10):
+            assert replacer.consider(trained_replica(5.0, 1).capture(), AHEAD).reason == "unsaved"
+        assert torch.equal(replica.state.weights["w"], before)
+        assert replacer.consider(trained_replica(5.0, 1).capture(), AHEAD).replaces
+    copy = checkpoint.read(checkpoint_list.select(tmp_path, "replaced").path, RUN.run_id, checkpoint.MODEL_PARTS)
+    assert torch.equal(copy.state.weights["w"], before)
 
 
 def test_untrained_weights_do_not_displace_the_last_replaced_checkpoint() -> None:
@@ -190,21 +209,7 @@ class MeasuringPeer:
         return self._replacer.consider(state, AHEAD).reason
 
 
-def test_margins_do_not_compound_until_training_has_made_up_for_them() -> None:
-    ann = MeasuringPeer(3.0)
-    assert [ann.consider(loss) for loss in (3.15, 3.28, 3.35)] == ["more-work", "more-work", "worse"]
-    ann.weight.fill_(2.0)
-    assert ann.consider(2.18) == "more-work"
-
-
-def test_a_loss_that_has_risen_by_training_does_not_keep_a_peer_from_following() -> None:
-    ann = MeasuringPeer(3.0)
-    assert ann.consider(2.9) == "more-work"
-    ann.weight.fill_(4.0)
-    assert ann.consider(4.2) == "more-work"
-
-
-def test_an_ancestor_is_not_adopted_whatever_its_holders_claim() -> None:
+def test_an_ancestor_is_not_adopted() -> None:
     assert MeasuringPeer(3.0).consider(2.0, counter_of(50)) == "nothing-new"
 
 

@@ -15,6 +15,7 @@ import torch
 from peer.net.base import Stream
 from peer.net.memory_network import Connection, MemoryHub
 from peer.net.records.member import Member
+from peer.net.records.summary import Stage
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import BlockRequest, Message, StateRequest
 from peer.replica.state import State, Tensors
@@ -223,7 +224,7 @@ async def test_an_exact_copy_needs_no_snapshot(tmp_path: Path, why: str) -> None
     ann = await start_donor(tmp_path)
     if why == "final weights":
         ann.replica.end_loop()
-        ann.replica.finalize()
+        ann.replica.conclude(Stage.FINAL)
     else:
         with limit_file_size(1000):
             await request_state(ann, "cat", exact=True)

@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from peer.net.memory_network import MemoryHub
+from peer.net.records.summary import Stage
 from peer.net.wire.peer_pb2 import Message
 from peer.statesync.server import MAX_JOINERS
 from tests.statesync.fake_donor import (
@@ -263,6 +264,6 @@ async def test_a_third_peer_that_leaves_does_not_disturb_a_download(tmp_path: Pa
 async def test_a_new_peer_downloads_a_final_model_only_once(tmp_path: Path) -> None:
     hub = MemoryHub()
     (ann,) = await start_donors(hub, ann=RUN.rounds)
-    ann.replica.finalize()
+    ann.replica.conclude(Stage.FINAL)
     assert await Joiner(hub, tmp_path).catch_up()
     assert ann.served == 1

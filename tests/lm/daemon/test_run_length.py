@@ -20,7 +20,7 @@ from peer.lm.manifest import Manifest
 from peer.membership.member_list import MemberList
 from peer.net.memory_network import MemoryNetwork
 from peer.net.records.member import Claims
-from peer.net.records.summary import StateSummary
+from peer.net.records.summary import Stage, StateSummary
 from peer.replica.outer_rule import MAX_SPEED_RATIO, PeerSpeed, SwarmSpeeds
 from peer.run.amendment import Amendment
 from peer.run.organizer import with_finish, with_rounds, with_tokens
@@ -90,7 +90,7 @@ def test_the_budget_is_spent_and_the_decay_complete_at_any_speed(step_s: float, 
     run = tiny_run(inner_steps=None, round_seconds=120.0).with_length(50 * 128 * peers, None, None)
     replica, rates = ManualReplica(run, {"w": torch.zeros(1)}), []
     clock = replica.clock
-    while not clock.has_run_ended:
+    while clock.stage < Stage.ENDED:
         replica.now_s += step_s
         replica.count_exchange(counter_of((peers - 1) * 128 * replica.state.step), [0], 1)
         replica.step(work=128)
@@ -112,7 +112,7 @@ def test_every_step_trains_even_the_first_and_the_last(limit: str, steps: float)
         run = replace(run, inner_steps=math.ceil(steps), round_seconds=None)
     replica, rates = ManualReplica(run, {"w": torch.zeros(1)}), []
     replica.optimizer.register_step_pre_hook(lambda it, *_: rates.append(it.param_groups[0]["lr"] / it.defaults["lr"]))
-    while not replica.clock.has_run_ended:
+    while replica.clock.stage < Stage.ENDED:
         replica.now_s += 10.0
         replica.step(work=128)
         if replica.clock.round_is_over:
