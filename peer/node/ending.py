@@ -285,6 +285,8 @@ class Ending:
 
     def _describe(self, convergence: Convergence, partners: list[Member], left_s: float) -> str:
         """Return what the final averaging is waiting for, given the time until its deadline."""
+        if self._finishers:
+            return f"the run has ended on another model; waiting up to {duration(left_s)} for its weights"
         if training := [each for each in partners if each.summary.stage is Stage.TRAINING]:
             round = min(each.round for each in training)
             return f"waiting for {counted(len(training), 'peer')} to finish training; the last is at round {round}"

@@ -108,6 +108,7 @@ class StateSync:
         # Spaces out the calls to members that hold another model, if their records do not show which side is ahead.
         self._ask_backoff = Backoff()
         self._download_s = 0.0
+        self._rejections = 0
         self._max_wait_s = 0.0  # how long the donors of the last attempt are worth waiting for
         # Whether training has stopped for a download that was not adopted. Further downloads then run during training.
         self._has_waited_in_vain = False
@@ -119,8 +120,10 @@ class StateSync:
     async def catch_up(self) -> bool:
         """Look for a better state before training starts, and return whether a donor's state was adopted."""
         for _ in range(MAX_DOWNLOADS):
+            rejections = self._rejections
             if (candidate := await self._wait_for_donor()) is None:
-                if self._has_waited_in_vain and await self._has_new_members():
+                # There may be another model if a donor has sent invalid data, or if the attempt has taken long.
+                if self._rejections > rejections or (self._has_waited_in_vain and await self._has_new_members()):
                     continue
                 break
             decision = await self._consider(candidate)
@@ -348,9 +351,10 @@ class StateSync:
     def _choose(self, voters: Sequence[Member], challengers: Sequence[Challenger]) -> _Choice | None:
         """Return the first model that has holders whose state has not just been rejected.
 
-        The donor of an incomplete download is listed first, and then the auxiliary peers. Donors that have been
-        rejected before are listed last.
+        A model whose holders are all out of reach is chosen only if there is no other. The donor of an incomplete
+        download is listed first, and then the auxiliary peers. Donors that have been rejected before are listed last.
         """
+        choices = []
         for group, _ in challengers:
             backoff = self._backoff_of(group.summary)
             holders = [each for each in voters if each.peer_id in group.holders]
@@ -358,8 +362,8 @@ class StateSync:
                 donors = rank_donors(ready, self._members.peer_id, self._run.exchange.max_lag)
                 donors.sort(key=lambda each: not self._members.is_auxiliary(each.peer_id))
                 donors.sort(key=lambda each: (backoff.count(each.peer_id), each.peer_id != self.fetcher.donor))
-                return _Choice(group, holders, donors)
-        return None
+                choices.append(_Choice(group, holders, donors))
+        return min(choices, key=lambda each: not each.donors, default=None)
 
     def _backoff_of(self, model: StateSummary) -> Backoff:
         return self._backoffs[model.generation, model.stage]
@@ -371,6 +375,7 @@ class StateSync:
         """
         lag_s = self._run.exchange.max_lag * self._replica.status.round_s
         backoff_s = max(MIN_BACKOFF_S, 2 * lag_s, self._download_s / DOWNLOAD_SHARE)
+        self._rejections += 1
         for donor in donors:
             # An auxiliary peer is skipped only briefly, because it takes the model of the members that reject its own.
             rest_s = LIFE_S if self._members.is_auxiliary(donor) else backoff_s

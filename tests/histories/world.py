@@ -571,7 +571,8 @@ def _observe_weights() -> Iterator[None]:
 
     def observe_load(real_load: Callable[..., None]) -> Callable[..., None]:
         def load(replica: Replica, *args: Any) -> None:
-            before = current().copy_model()
+            own = {name: each.detach().clone() for name, each in replica.state.weights.items()}
+            before = {**current().copy_model(), **own}
             real_load(replica, *args)
             current().trace_load(before, replica.state.weights)
 

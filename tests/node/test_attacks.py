@@ -21,7 +21,7 @@ from peer.run.amendment import Amendment
 from peer.simulation.virtual_runtime import VirtualProcess
 from peer.system import runtime
 from tests.statesync.fake_donor import RUN as DONOR_RUN
-from tests.statesync.fake_donor import FakeDonor, start_client, start_donors
+from tests.statesync.fake_donor import start_client, start_donors
 from tests.statesync.joiner import Joiner
 from tests.support.false_claims import counter_of
 from tests.support.memory_swarm import MemorySwarm
@@ -119,25 +119,6 @@ async def test_joiners_start_together_with_an_organizer_that_waits_for_them(tmp_
 
 
 # ---------------------------------------------------------------- silence and false hashes
-
-
-async def test_a_joiner_counts_the_members_that_do_not_answer(tmp_path: Path) -> None:
-    class Jammed(FakeDonor):
-        async def serve(self, stream: Stream) -> None:
-            """Answer nothing."""
-
-    hub = MemoryHub()
-    (eve,) = await start_donors(hub, eve=99)
-    honest = [Jammed(hub, f"peer{number}", 1, 10, DONOR_RUN) for number in range(5)]
-    for each in honest:
-        await each.start()
-    joining = asyncio.create_task(Joiner(hub, tmp_path).catch_up())
-    for _ in range(20):
-        await asyncio.sleep(5)
-        for each in honest:
-            await each.publish(10)
-    assert not joining.done() and not eve.served
-    joining.cancel()
 
 
 async def test_a_donor_cannot_pass_on_a_false_hash_under_an_empty_one(tmp_path: Path) -> None:

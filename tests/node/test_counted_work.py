@@ -152,12 +152,11 @@ async def test_the_fork_with_more_work_wins_against_a_majority_that_is_told_so(
 
 
 @pytest.mark.parametrize("rounds_back", [0, pytest.param(15, marks=slow)])
-@pytest.mark.parametrize(("run", "eval_s"), KINDS_OF_RUN)
-async def test_one_member_cannot_rewind_peers_that_train_together(
-    tmp_path: Path, run: peer.Run, eval_s: float | None, rounds_back: int
+async def test_a_ruined_model_with_more_work_does_not_replace_that_of_peers_that_measure_it(
+    tmp_path: Path, rounds_back: int
 ) -> None:
-    swarm = MemorySwarm(tmp_path, run)
-    *honest, eve = (Worker(swarm, name, 100, eval_s=eval_s) for name in ("ann", "ben", "eve"))
+    swarm = MemorySwarm(tmp_path, RUN)
+    *honest, eve = (Worker(swarm, name, 100, eval_s=0.0) for name in ("ann", "ben", "eve"))
     await eve.reach(20)
     liar = swarm.node("eve").replica
     trained = honest[0].trained

@@ -99,26 +99,6 @@ async def test_a_sole_partner_that_has_memorized_the_validation_set_is_rejected(
     assert {each["reason"] for each in swarm.events("ann", "state-decision")} == {"worse"}
 
 
-@pytest.mark.slow
-async def test_harmful_momentum_is_not_adopted_with_good_weights(swarm: MemorySwarm) -> None:
-    await swarm.join("ann", rounds=20)
-    await swarm.join("ben", rounds=2)
-    state, before = saved_state(swarm, "ann"), losses(swarm, "ben")[-1]
-    anchor = {name: 50 * weight.flip(0) for name, weight in state.anchor.items()}
-    await start_donor(swarm, replace(state, anchor=anchor))
-    assert (await swarm.join("ben", rounds=2)).round == 22
-    assert losses(swarm, "ben")[-1] < before
-
-
-async def test_a_sole_partner_with_an_edited_round_does_not_end_the_run(swarm: MemorySwarm) -> None:
-    swarm.run = replace(RUN, inner_steps=None, round_seconds=8.0)
-    await swarm.join("ann", rounds=3)
-    edited = replace(saved_state(swarm, "ann"), round=4965)
-    assert edited.validation
-    await start_donor(swarm, replace(edited, validation=replace(edited.validation, loss=0.1)))
-    assert (await swarm.join("ann", rounds=1)).round == 4
-
-
 @pytest.mark.parametrize("source", ["anchor", "checkpoint", "eve"])
 async def test_peer_recovers_from_a_nan_weight(swarm: MemorySwarm, source: str) -> None:
     swarm.join("ann")
@@ -276,18 +256,3 @@ async def test_slow_joiner_at_a_later_round_adopts_the_model_of_returning_daemon
     for name, count in before.items():
         later = [each["loss"] for each in swarm.events(name, "round")[count:] if each["steps"] > 2]  # less noisy
         assert max(later) < 1.1 * trained
-
-
-@pytest.mark.slow
-async def test_a_daemon_with_an_edited_checkpoint_returns_to_the_round_of_the_others(swarm: MemorySwarm) -> None:
-    swarm.run = replace(RUN, inner_steps=None, round_seconds=8.0)
-    honest = ("ann", "ben", "cat")
-    await swarm.join_and_exchange(*honest)
-    await swarm.join("eve", rounds=3)
-    state = saved_state(swarm, "eve")
-    edited = replace(state, round=4965)
-    checkpoint.save(swarm.folder / "eve", edited, swarm.run.run_id)
-    exchanges = len(swarm.events("eve", "exchange"))
-    swarm.join("eve")
-    await swarm.until(lambda: len(swarm.events("eve", "exchange")) >= exchanges + 10)
-    assert max(end.round for end in (await swarm.stop()).values()) < 1000

@@ -125,4 +125,4 @@ def test_a_peer_that_has_missed_the_end_is_told_how_to_get_the_model_or_to_keep_
     tokens: int, advice: str
 ) -> None:
     quorum = observe([record("ben", replace(model(0.3, Stage.FINAL), round=12, tokens=100), has_left=True)])
-    assert advice in judge_by(quorum, replace(model(), tokens=tokens)).detail
+    assert advice in judge_by(quorum, replace(model(), round=12, tokens=tokens)).detail

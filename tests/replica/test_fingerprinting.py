@@ -13,8 +13,7 @@ from peer.errors import ProtocolError
 from peer.net.records.fingerprint import MAX_FROZEN_DISTANCE, Fingerprint
 from peer.net.records.summary import Stage, StateSummary
 from peer.replica.fingerprinting import measure_fingerprint, project_normalized, project_parameters
-from peer.replica.state import State
-from peer.replica.state import Tensors
+from peer.replica.state import State, Tensors
 
 SHAPES = {"embedding": (3000, 256), "matrix": (256, 1024), "first_norm": (256,), "second_norm": (256,), "scale": ()}
 

@@ -137,8 +137,8 @@ async def test_a_finished_model_is_downloaded_exactly(hub: MemoryHub, tmp_path: 
     assert all(torch.equal(found.state.weights[name], each) for name, each in ann.state.weights.items())
 
 
-async def test_only_the_holders_of_the_swarms_model_are_asked(hub: MemoryHub, tmp_path: Path) -> None:
-    eve, fay, *honest = await start_trained(hub, eve=12, fay=90, ann=12, ben=12, cat=12)
+async def test_only_the_holders_of_the_model_with_the_most_work_are_asked(hub: MemoryHub, tmp_path: Path) -> None:
+    eve, fay, *honest = await start_trained(hub, eve=11, fay=3, ann=12, ben=12, cat=12)
     eve.state.init_hash = "another"
     found = await Joiner(hub, tmp_path).fetch()
     assert not eve.served and not fay.served

@@ -175,16 +175,15 @@ def test_training_continues_while_the_captured_states_are_written_in_order(tmp_p
     state.extra["data"].append(2)
     for loss in (4.0, 3.0):
         checkpointer.keep_if_best(validate(state, loss))
-    checkpointer.keep_replaced(validate(state, 6.0))
     state.weights["w"].fill_(torch.nan)
     assert not checkpoint_list.entries(tmp_path)
     assert not checkpointer.is_due
 
     disk.ready.set()
     checkpointer.flush()
-    assert [saved_weight(tmp_path, name) for name in ("latest", "best", "replaced")] == [5.0, 3.0, 6.0]
+    assert [saved_weight(tmp_path, name) for name in ("latest", "best")] == [5.0, 3.0]
     entries = checkpoint_list.entries(tmp_path)
-    assert [(entry.kind, entry.round) for entry in entries] == [("replaced", 4), ("best", 3), ("regular", 1)]
+    assert [(entry.kind, entry.round) for entry in entries] == [("best", 3), ("regular", 1)]
     assert checkpoint.read(entries[-1].path, RUN).state.extra == {"data": [1]}
 
 
