@@ -353,7 +353,7 @@ class Alarm(Event):
         "slow-upload" (a slow upload limits this peer's contribution), "waiting" (too few
         peers to start), "overfitting" (validation loss rises while training loss falls), "loss-spike" (validation
         loss has jumped), "loss-explosion" (training loss has more than doubled),
-        "distrust" (partners are refused as far, harmful or invalid), "no-exchanges" (none for several
+        "distrust" (partners are refused as faulty), "no-exchanges" (none for several
         rounds, although other peers are online), "error" (an unexpected exception has ended an exchange or a request),
         "relay" (the public node cannot carry the traffic of peers behind NAT),
         "stale-link" (the addresses in the join link no longer lead to the swarm)

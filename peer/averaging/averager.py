@@ -28,7 +28,7 @@ from peer.averaging.delta import ExchangeLayout, SlicedModel
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.exchange import LEAVING, Exchange
 from peer.averaging.exchange_driver import INTERNAL_ERROR, ROUND_TRIPS, ExchangeDriver
-from peer.averaging.gate import HARMFUL, Gate
+from peer.averaging.gate import FROZEN, HARMFUL, Gate
 from peer.averaging.matchmaker import Matchmaker
 from peer.averaging.negotiation import (
     EXCHANGE_ID_BYTES,
@@ -503,6 +503,8 @@ class Averager:
         refusal = LEAVING if self._leaving or self._open.is_suspended else self._members.check_access(exchange.partner)
         if refusal is not None:
             exchange.abandon(refusal)
+        elif self.gate.is_frozen(exchange.model_norm):
+            exchange.abandon(FROZEN)
         compute_s = max(exchange.partner_compute_ms, self._compute_ms(len(exchange.slices))) / 1000
         timeout_s = IDLE_TIMEOUT_S + ROUND_TRIPS * self._rtt_s + 2 * compute_s
         exchange.driver = ExchangeDriver(protocol, stream, self.view, timeout_s)
@@ -562,6 +564,7 @@ class Averager:
             self._deltas.record_result(done, exchange)
             self._changed.notify()
 
+        self.gate.record_movement(exchange.model_norm, exchange.pull * (exchange.divergence or 0.0))
         asyncio.wrap_future(self._deltas.add(exchange)).add_done_callback(record_result)
         self._observer.sweeps.record(len(exchange.slices), runtime.monotonic())
         event = exchange.event(self._replica.status.round, self._capacity, self.pacer.allowance)
@@ -640,7 +643,7 @@ class Averager:
 
     @property
     def has_strayed(self) -> bool:
-        """Whether this peer and most of its recent partners refuse each other as too far away or harmful.
+        """Whether this peer and most of its recent partners refuse each other as far, harmful or frozen.
 
         Averaging cannot bring such a peer back, so it has to download the state. The evidence is dropped whenever
         `ReplicaStatus.revision` changes. With a sole partner, there is no majority, and the result is always False.

@@ -158,5 +158,5 @@ class DeltaQueue:
         slope = after if is_partial else (before + after) / 2
         if math.isfinite(slope):
             benefit = -exchange.sign * slope / exchange.sweeps
-            effect = Effect(benefit, exchange.sweeps, self._replica.state.step, is_partial)
+            effect = Effect(benefit, exchange.sweeps, exchange.pull, self._replica.state.step, is_partial)
             self._effects.append((exchange.partner, effect))

@@ -1,14 +1,16 @@
 """Decides with which partners a peer refuses to average, and whether the peer itself has strayed.
 
 An exchange is refused before it is committed, so its delta is applied in full by both sides, or by neither. Apart from
-invalid data (`peer.averaging.negotiation.check_norm`), there are two reasons:
+invalid data (`peer.averaging.negotiation.check_norm`), there are three reasons:
 
     far       The delta shows that the partner is much farther away than the other partners, as garbage is.
-    harmful   The partner's recent deltas have done clearly worse than those of the other partners (see
+    harmful   The partner's recent deltas have raised the loss, unlike those of the other partners (see
               `peer.averaging.score`), as stale weights and a wrong gradient do. It is refused for some rounds.
+    frozen    This peer's own weights do not change. Its partners could not tell, because weights without the noise of
+              recent steps have a low loss. They would stay near these weights and stop learning.
 
-Both compare a partner with the others. If all partners are far away or raise the loss, the cause is this peer or the
-run, and nobody is refused. In a run with `non_iid`, neither can be told from different data, so the gate is not used.
+The first two compare a partner with the others. If all partners are far away or raise the loss, the cause is this peer
+or the run, and nobody is refused. In a run with `non_iid`, neither can be told from different data, so neither applies.
 """
 
 from __future__ import annotations
@@ -40,6 +42,10 @@ batch, for example, because its own weights then fit that batch best.
 FIRST_REFUSAL_ROUNDS = 8
 """Number of rounds for which a harmful partner is refused. It doubles each time that the partner is found harmful."""
 
+FROZEN_ROUNDS = 2
+MIN_MOVEMENT = 1e-3
+"""Weights are frozen if their norm is the same this many rounds after a delta of at least this relative size."""
+
 FAR_DELTAS_UNTIL_NAMED = 3
 """Number of consecutive far deltas after which a partner is reported to the user."""
 
@@ -49,10 +55,11 @@ RECENT_EXCHANGES = 32
 MIN_REFUSING = 3
 """Number of partners that must disagree with a peer before it has strayed. In a swarm of three, two suffice."""
 
-STRAY_REASONS = ("far", "harmful", "proportion")
+STRAY_REASONS = ("far", "frozen", "harmful", "proportion")
 """The reasons for a refusal which show that one of the two peers has strayed."""
 
 HARMFUL = Refusal("harmful", "the partner's deltas have raised the training loss, so it is refused for some rounds")
+FROZEN = Refusal("frozen", "this peer's weights do not change; check that nothing overwrites them after a step")
 
 
 class Gate:
@@ -70,6 +77,7 @@ class Gate:
         self._outcomes = deque[tuple[str, bool]](maxlen=RECENT_EXCHANGES)  # the partner; whether either side refused
         self._round = 0
         self._revision = 0
+        self._moved_from: tuple[float, int] | None = None  # the norm that a delta should have changed; its round
 
     def advance(self, round: int, revision: int, absent: Set[str]) -> None:
         """Take note of this peer's round and `ReplicaStatus.revision`, and of the members that have left."""
@@ -77,6 +85,7 @@ class Gate:
         if revision != self._revision:
             self._revision = revision
             self._outcomes.clear()
+            self._moved_from = None
         if absent:
             self._recent = deque((each for each in self._recent if each not in absent), RECENT_EXCHANGES)
 
@@ -129,17 +138,40 @@ class Gate:
         """Return whether a partner is currently refused because of the effect of its deltas."""
         return self._round in self._table.get(partner).harmful_rounds
 
+    # ------------------------------------------------------------------ frozen weights
+
+    def record_movement(self, norm: float, movement: float) -> None:
+        """Record that a delta moves this peer's weights, which have the given norm, by a fraction of that norm."""
+        if movement >= MIN_MOVEMENT and (self._moved_from is None or self._moved_from[0] != norm):
+            self._moved_from = norm, self._round
+
+    def is_frozen(self, norm: float) -> bool:
+        """Return whether this peer's weights, which have the given norm, should have changed long ago."""
+        if self._moved_from is None:
+            return False
+        old_norm, round = self._moved_from
+        return norm == old_norm and self._round >= round + FROZEN_ROUNDS
+
     # ------------------------------------------------------------------ conclusions
 
     @property
     def faulty(self) -> dict[str, str]:
-        """The ids of the partners that this peer keeps refusing, and "far" or "harmful" for each of them."""
-        far = {name: "far" for name, row in self._table.items() if row.far_deltas >= FAR_DELTAS_UNTIL_NAMED}
-        return far | {name: "harmful" for name, row in self._table.items() if self._round in row.harmful_rounds}
+        """The ids of the partners whose exchanges keep being refused through their fault, and the reason for each."""
+        reasons = {}
+        for name, row in self._table.items():
+            if row.is_frozen:
+                reasons[name] = "frozen"
+            elif self.is_harmful(name):
+                reasons[name] = "harmful"
+            elif row.far_deltas >= FAR_DELTAS_UNTIL_NAMED:
+                reasons[name] = "far"
+        return reasons
 
     def record_outcome(self, partner: str, is_refused: bool) -> None:
         """Record that an exchange was applied, or that either side refused it for one of the `STRAY_REASONS`."""
         self._outcomes.append((partner, is_refused))
+        if not is_refused:
+            self._table.touch(partner).is_frozen = False
 
     def has_strayed(self, revision: int, other_peers: int) -> bool:
         """Return whether the latest exchanges with most recent partners have been refused, in the given revision."""

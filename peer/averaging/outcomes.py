@@ -30,6 +30,7 @@ OFFENSES = ("malformed", "non-finite", "oversized", "proportion", "replayed")
 
 FAULTS = {
     "far": "its weights are far from those of the other peers, so it is refused",
+    "frozen": "its weights do not change, so it no longer exchanges",
     "harmful": "its deltas raise the training loss, so it is refused",
 }
 """What an alarm says about a partner that `Gate.faulty` lists."""
@@ -117,6 +118,8 @@ class ExchangeStats:
         """Record an exchange that failed or whose outcome is unknown."""
         self._count(*exchange.bytes)
         self.counts.failed += 1
+        if refusal.reason == "frozen" and exchange.protocol is not None and exchange.protocol.is_aborted_by_partner:
+            self.table.touch(exchange.partner).is_frozen = True
         self._back_off(exchange.partner, refusal, record_expires_s=exchange.record_expires_s)
         exchange_id = exchange.exchange_id.hex()
         self._log(Skip(exchange.partner, "failed", refusal.reason, refusal.detail, *exchange.bytes, exchange_id))

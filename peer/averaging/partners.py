@@ -82,6 +82,7 @@ class Partner:
         backoff: Its recent failures and offenses.
         divergences: The divergence that its latest delta of each parameter has shown.
         far_deltas: Number of its latest deltas that this peer has refused as too far (see `peer.averaging.gate`).
+        is_frozen: Whether it has reported that its weights are frozen, and has completed no exchange since.
         score: The measured effect of its deltas.
         times_harmful: How often it has been found harmful.
         harmful_rounds: The rounds in which it is refused for that reason.
@@ -99,6 +100,7 @@ class Partner:
     backoff: Backoff = Backoff()
     divergences: dict[str, float] = field(default_factory=dict)
     far_deltas: int = 0
+    is_frozen: bool = False
     score: PartnerScore = field(default_factory=PartnerScore)
     times_harmful: int = 0
     harmful_rounds: range = range(0)

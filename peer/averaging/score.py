@@ -39,8 +39,9 @@ class Effect(NamedTuple):
     """The measured effect of one delta.
 
     Attributes:
-        benefit: Decrease in the loss per sweep and per unit of `Exchange.pull`.
+        benefit: Decrease in the loss per sweep and per unit of `pull`.
         sweeps: Fraction of the model that the delta covers.
+        pull: See `Exchange.pull`.
         step: Number of inner steps that this peer had taken at the time of the measurement.
         is_partial: Whether only the gradient after the delta was available. A healthy partner then has a benefit of
             about 0, because the peer has moved to the minimum along the delta.
@@ -48,6 +49,7 @@ class Effect(NamedTuple):
 
     benefit: float
     sweeps: float
+    pull: float
     step: int
     is_partial: bool = False
 
@@ -86,13 +88,16 @@ class PartnerScore:
         self.benefit = decay * self.benefit + effect.sweeps * effect.benefit
         self.sweeps = decay * self.sweeps + effect.sweeps
         if expected is not None:
-            excess = effect.sweeps * (effect.benefit + TOLERANCE - (0.0 if effect.is_partial else expected))
+            # The loss falls less on the last part of the way to a partner, which a peer covers only with a heavy one.
+            share = 0.0 if effect.is_partial else min(1.0, 2 * (1 - effect.pull))
+            excess = effect.sweeps * (effect.benefit - share * expected)
             self.excess = decay * self.excess + excess
             self.excess_squares = decay**2 * self.excess_squares + excess**2
         if self.suspicious_since_step is None or self.score >= SUSPICIOUS_SCORE:
             self.suspicious_since_step = effect.step
 
     def is_harmful(self, step: int) -> bool:
-        """Return whether the score is clearly low at the given step, and has been low for long enough."""
+        """Return whether the deltas raise the loss, and the score at the given step has been low for long enough."""
         since_step = step if self.suspicious_since_step is None else self.suspicious_since_step
-        return self.score < HARMFUL_SCORE and step - since_step >= MIN_SUSPICIOUS_STEPS
+        has_lasted = step - since_step >= MIN_SUSPICIOUS_STEPS
+        return has_lasted and self.score < HARMFUL_SCORE and self.mean_benefit < -TOLERANCE

@@ -27,6 +27,7 @@ _REASON_GROUPS = {
     "too many rounds apart": ("lag",),
     "one model outdated": ("rollback",),
     "peer not admitted": ("ticket", "blocked", "uninvited", "banned", "identity"),
+    "frozen weights": ("frozen",),
     "harmful deltas": ("harmful",),
     "different version": ("protocol",),
     "different run or model": ("run", "init-hash", "shapes"),
