@@ -253,6 +253,7 @@ class ExchangeDone(Event):
     is_relayed: whether the traffic passed through a relay, null for the responder
     projections: number of groups of matrices that were also exchanged in a low-rank basis
     is_local: whether the traffic stayed on the local network
+    work: amount by which the exchange raises the count of the work in this peer's model, in the run's unit
     """
 
     kind = "exchange"
@@ -274,6 +275,7 @@ class ExchangeDone(Event):
     is_relayed: bool | None = None
     projections: int = 0
     is_local: bool = False
+    work: int = 0
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from statistics import fmean
 
 from cachetools import FIFOCache
@@ -43,6 +44,7 @@ from peer.averaging.observer import OBSERVE_S, SwarmObserver
 from peer.averaging.open_exchanges import BUSY, OpenExchanges
 from peer.averaging.outcomes import ANSWER_S, TRANSIENT, Counts, ExchangeStats, outcome_message, query_outcome
 from peer.averaging.pacing import BandwidthBudget, Pacer, Pacers
+from peer.averaging.partner_work import parse_partner_work, report_new_work
 from peer.averaging.partners import PartnerTable
 from peer.averaging.projection import ProjectedModel
 from peer.averaging.protocol import ExchangeProtocol
@@ -55,7 +57,6 @@ from peer.net.ledbat import Bandwidth
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary
 from peer.net.records.token_count import partner_pull
-from peer.net.records.work_counter import WorkCounter
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Abort, Answer, Inquiry, Message, Offer
 from peer.replica.auxiliary import auxiliary_weight
@@ -378,7 +379,7 @@ class Averager:
             is_current = exchange.revision == self._replica.status.revision
             is_free = set(answer.slices) <= set(self._open.free_slices(exchange.partner, except_for=[exchange]))
             protocol = self._begin(exchange, answer, offer.summary.work_weight, answer.work_weight)
-            protocol.partner_work = WorkCounter.from_wire(answer.counter)
+            protocol.partner_work = protocol.parse_work(answer.counter)
             self._pacers.select(exchange.is_local).record_offer(len(answer.slices))
             if not is_current:  # The partner has accepted a model that has been replaced or rolled back since.
                 exchange.abandon()
@@ -489,6 +490,7 @@ class Averager:
             is_initiator, layout, exchange.exchange_id, exchange.check_norm, answer.swapped
         )
         exchange.protocol.own_work = self._replica.state.counter.select(slices, self._model.count)
+        exchange.protocol.parse_work = partial(parse_partner_work, self._members, exchange.protocol.own_work)
         exchange.is_encoder = exchange.protocol.is_encoder
         slice_bytes = self._model.slice_bytes + len(groups) / len(slices) * self._projected.group_bytes
         self._pacers.select(exchange.is_local).record_cost(slice_bytes, len(slices))
@@ -573,6 +575,11 @@ class Averager:
             self._deltas.record_result(done, exchange)
             self._changed.notify()
 
+        assert exchange.protocol is not None
+        work = exchange.protocol.partner_work
+        exchange.work = report_new_work(
+            self._members, self._replica, exchange.partner, work, exchange.slices, self._model.count
+        )
         exchange.divergence = estimate_divergence(exchange.delta.distance, exchange.sweeps, exchange.model_norm)
         self._deltas.forget(set(self._members.quorum.absent))
         asyncio.wrap_future(self._deltas.add(exchange)).add_done_callback(record_result)

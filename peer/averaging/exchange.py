@@ -46,6 +46,7 @@ class Exchange:
         is_encoder: See `ExchangeProtocol.is_encoder`.
         trust: Factor by which this peer scales the delta (see `peer.averaging.trust`). Set when the exchange ends.
         divergence: See `peer.averaging.divergence`. Set when the exchange ends.
+        work: The amount by which the exchange raises this peer's count. Set when the exchange ends.
         bytes: Number of bytes sent and received. Set when the exchange ends.
     """
 
@@ -79,6 +80,7 @@ class Exchange:
     trust: float = 1.0
     divergence: float = 0.0
     bytes: tuple[int, int] = (0, 0)
+    work: int = 0
 
     @property
     def applied(self) -> bool:
@@ -175,4 +177,5 @@ class Exchange:
             is_relayed=self.is_relayed,
             projections=len(self.projections),
             is_local=self.is_local,
+            work=self.work,
         )

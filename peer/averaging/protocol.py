@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
+from typing import Any
 
 from peer.averaging.delta import Delta, ExchangeLayout, Read
 from peer.averaging.pacing import ArrivalTimer
@@ -110,6 +111,7 @@ class ExchangeProtocol:
         own_work: This peer's work counter for the exchanged slices. The initiator sends it with Commit.
         partner_work: The partner's work counter for these slices. The initiator takes it from the answer to its offer,
             and the responder from Commit.
+        parse_work: Function that validates the partner's counter. It raises `ProtocolError` to refuse the exchange.
     """
 
     def __init__(
@@ -131,6 +133,7 @@ class ExchangeProtocol:
         self.acked_bytes = 0
         self.download = (0, 0.0)
         self.own_work = self.partner_work = WorkCounter()
+        self.parse_work: Callable[[Any], WorkCounter] = WorkCounter.from_wire
         self._own_legs = (2,) if self.is_encoder else (1, 3)
         self._seed = seed
         self._check_norm = check_norm
@@ -227,7 +230,7 @@ class ExchangeProtocol:
         elif event is Event.COMMIT:
             if not self._is_delta_shared:
                 raise ProtocolError("truncated", "the initiator committed before the last leg")
-            self.partner_work = WorkCounter.from_wire(message.commit.counter)
+            self.partner_work = self.parse_work(message.commit.counter)
             self._control.append(Message(done=Done()))
         elif event is Event.ABORT:
             self.refusal = refusal_from_peer(message.abort.reason, message.abort.detail)

@@ -157,7 +157,7 @@ class AuxiliaryReplica(Replica):
     def observe_swarm(self, sample: Sequence[Member], peers: int, idle: Collection[str] = ()) -> None:
         """Derive this peer's weight from the records of the members. See `Replica.observe_swarm` for the arguments."""
         self._frozen_projections = [each.summary.fingerprint.frozen for each in sample if each.summary.fingerprint]
-        self._peers = peers
+        self._sampled_ids = [each.peer_id for each in sample]
         claims = [each.summary.work_weight for each in sample if each.peer_id not in idle]
         if weights := list(map(super().cap_weight, claims)):
             total = peers * len(weights) / len(sample) * fmean(weights)

@@ -13,6 +13,7 @@ from contextlib import ExitStack
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import chain
 from statistics import fmean
 from typing import Any, Protocol
 
@@ -26,7 +27,7 @@ from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary, WeightsStatus
 from peer.net.records.token_count import MAX_TOKENS, bound_speeds
 from peer.net.records.validation import Validation
-from peer.net.records.work_counter import WorkCounter
+from peer.net.records.work_counter import MAX_UNINVITED, MAX_UNKNOWN, WorkCounter
 from peer.replica.bases import Bases
 from peer.replica.fingerprinting import find_frozen, project_frozen, project_weights
 from peer.replica.outer_rule import (
@@ -190,9 +191,8 @@ class Replica:
         self._speeds = SwarmSpeeds()
         self._others: list[Machine] = []
         self._last_round: RoundStats | None = None
-        self._peers = 0
+        self._sampled_ids: list[str] = []
         self._recent_counts = deque[tuple[int, int]]()  # the recent rounds, and the token count at the end of each
-        self._counted_until_s = -math.inf  # how far the partners' work has used up the time, at the highest speed
         self._initial_inner = {
             slot: {
                 name: each.cpu().clone() if isinstance(each, Tensor) else deepcopy(each) for name, each in named.items()
@@ -396,28 +396,21 @@ class Replica:
         if loss is not None:
             self._losses.append(loss.detach() if isinstance(loss, Tensor) else float(loss))
         seconds = self.clock.count_step(work)
-        # Partners count work only up to `max_speed`, so this peer applies the same limit to itself. If its count ran
-        # ahead of theirs, its model would seem to have forked.
+        # Partners refuse a count that the time does not allow, so a step counts for at most `max_speed`.
         believed = min(work, self.max_speed * max(seconds, self.clock.step_s))
         self.state.counter = self.state.counter.add(self._peer_id, math.ceil(believed))
         self.weights_status = "trained"
 
     def count_exchange(self, work: WorkCounter, slices: Sequence[int], slice_count: int) -> None:
-        """Add the partner's work to the counter after its delta has been applied.
+        """Add the partner's work to the counter after its delta has been applied."""
+        self.state.counter = self.merge_work(self.state.counter, work, slices, slice_count)
 
-        The partner's counter cannot be verified, so the count grows no faster than if all other peers worked at
-        `max_speed`.
-
-        See `WorkCounter.merge` for the arguments.
-        """
-        state = self.state
-        now_s = self.clock.now()
-        max_per_s = max(1, self._peers) * self.max_speed
-        since_s = max(self._counted_until_s, now_s - self._spreading_rounds * (self.clock.round_s or LIFE_S))
-        max_gain = max(0.0, now_s - since_s) * max_per_s if max_per_s < math.inf else math.inf
-        before = state.tokens
-        state.counter = state.counter.merge(work, slices, slice_count, max_gain)
-        self._counted_until_s = since_s + (state.tokens - before) / max_per_s
+    def merge_work(self, own: WorkCounter, work: WorkCounter, slices: Sequence[int], slice_count: int) -> WorkCounter:
+        """Return the result of `WorkCounter.merge` for the members that this replica knows. Any thread may call it."""
+        access = self.clock.amendment.access
+        members = chain(access.invited, self._sampled_ids)
+        max_unknown = MAX_UNINVITED if access.is_invitation_only else MAX_UNKNOWN
+        return own.merge(work, slices, slice_count, members, max_unknown)
 
     @property
     def max_speed(self) -> float:
@@ -425,7 +418,7 @@ class Replica:
         return self.run.max_speed(self.clock.amendment)
 
     @property
-    def _spreading_rounds(self) -> float:
+    def spreading_rounds(self) -> float:
         """Number of rounds for which work counts as recent. A peer completes at most one sweep per step."""
         sweep_s = max(self.clock.step_s, self.sweep_s if self.sweep_s < math.inf else 0.0)
         round_s = min(self.run.round_seconds or math.inf, self.clock.round_s or math.inf)
@@ -435,7 +428,7 @@ class Replica:
         """Update `State.settled_tokens` at the end of a round."""
         state = self.state
         self._recent_counts.append((state.round, state.tokens))
-        while self._recent_counts[0][0] <= state.round - self._spreading_rounds:
+        while self._recent_counts[0][0] <= state.round - self.spreading_rounds:
             _, state.settled_tokens = self._recent_counts.popleft()
 
     @property
@@ -621,7 +614,7 @@ class Replica:
             peers: Number of other peers that train.
             idle: Ids of the peers whose work does not reach this peer, whatever they claim.
         """
-        self._peers = peers
+        self._sampled_ids = [each.peer_id for each in sample]
         own = self.summary
         clock = self.clock
 

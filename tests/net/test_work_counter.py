@@ -8,7 +8,7 @@ import pytest
 
 from peer.errors import ProtocolError
 from peer.net.records.token_count import MAX_TOKENS
-from peer.net.records.work_counter import MAX_ENTRIES, MAX_ROWS, WorkCounter
+from peer.net.records.work_counter import MAX_ENTRIES, MAX_ROWS, MAX_UNKNOWN, WorkCounter
 from peer.net.wire import peer_pb2
 
 SLICES = 4
@@ -45,20 +45,35 @@ def test_the_count_is_the_work_of_the_steps_that_have_reached_each_slice(seed: i
         assert WorkCounter.from_hex(counters[one].to_hex()) == counters[one]
 
 
-def test_work_beyond_the_limit_of_one_exchange_is_counted_by_later_ones() -> None:
-    counter = WorkCounter()
-    totals = []
-    for _ in range(4):
-        counter = counter.merge(WorkCounter().add("ann", 1000), [2], SLICES, max_gain=100)
-        totals.append(counter.total)
-    assert totals == [100, 200, 250, 250]
+def invent(keys: range, work: int) -> WorkCounter:
+    return WorkCounter.from_wire(peer_pb2.WorkCounter(keys=keys, differences=[work] * len(keys)))
 
 
-def test_invented_peers_neither_displace_real_work_nor_keep_a_newcomer_from_counting() -> None:
-    flood = WorkCounter.from_wire(peer_pb2.WorkCounter(keys=range(MAX_ENTRIES), differences=[1] * MAX_ENTRIES))
-    full = WorkCounter().add("ann", 50).merge(flood, [0], 1)
-    assert full.work_of("ann") == 50
+@pytest.mark.parametrize("work", [0, 1, 10**9])
+def test_a_flood_of_empty_or_invented_entries_changes_nothing(work: int) -> None:
+    own = WorkCounter().add("ann", 50)
+    assert own.merge(invent(range(MAX_ENTRIES), work), [0], 1).to_wire() == own.to_wire()
+
+
+@pytest.mark.parametrize("max_unknown", [64, MAX_UNKNOWN])
+def test_a_trickle_of_invented_entries_is_bounded_and_leaves_room_for_members(max_unknown: int) -> None:
+    counter = WorkCounter().add("ann", 50)
+    for first in range(0, 2 * MAX_ENTRIES, 32):
+        counter = counter.merge(invent(range(first, first + 32), 10**9), [0], 1, ["ann"], max_unknown)
+    counter = counter.add("ben", 7).merge(WorkCounter().add("cat", 3), [0], 1, ["ann", "cat"], max_unknown)
+    assert [counter.work_of(name) for name in ("ann", "ben", "cat")] == [50, 7, 3]
+    assert len(counter.to_wire().keys) == max_unknown + 3
+
+
+def test_members_that_this_peer_has_never_heard_of_are_counted() -> None:
+    theirs = WorkCounter().add("absent", 5).add("just invited", 6)
+    assert WorkCounter().merge(theirs, [0], 1, ["ann"], 64) == theirs
+
+
+def test_a_newcomer_to_a_full_counter_is_counted() -> None:
+    full = invent(range(MAX_ENTRIES), 1)
     assert send(full.add("ben", 7)).total == full.total + 7
+    assert send(full.merge(WorkCounter().add("ben", 7), [0], 1, ["ben"])) == full
 
 
 def test_a_thousand_peers_add_under_half_a_percent_to_a_slice_of_the_default_model() -> None:

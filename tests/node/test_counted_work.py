@@ -183,19 +183,6 @@ async def test_a_stale_loss_does_not_separate_partners(tmp_path: Path) -> None:
     assert ann.events("exchange")[-1]["round"] >= 24 and not ann.events("state-sync") + ben.events("state-sync")
 
 
-async def test_a_false_count_grows_no_faster_than_max_speed(tmp_path: Path) -> None:
-    swarm = MemorySwarm(tmp_path, replace(RUN, exchange=replace(RUN.exchange, max_speed=5)))
-    ann, eve = Worker(swarm, "ann"), Worker(swarm, "eve")
-    await eve.reach(1)
-    state = swarm.node("eve").replica.state
-    state.counter = state.counter.add("eve", 10**12)
-    for _ in range(80):
-        state.settled_tokens = 0  # so that the exchanges go on
-        await asyncio.sleep(ROUND_S / 4)
-    await swarm.stop()
-    assert 5 * 10 * ROUND_S < ann.count - ann.steps < 5 * 35 * ROUND_S
-
-
 @slow
 async def test_a_peer_above_max_speed_is_undercounted_by_all_and_named_with_the_cure(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, replace(RUN, tokens=600, exchange=replace(RUN.exchange, max_speed=5)))

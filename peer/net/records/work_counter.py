@@ -8,9 +8,8 @@ copy the counter together with the weights. The work in the model is the mean ov
 
 from __future__ import annotations
 
-import math
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,6 +20,12 @@ from peer.net.wire import peer_pb2
 
 MAX_ENTRIES = 4096
 """Maximum number of entries in a counter. Once it is full, a new peer adds its work to the entry of another peer."""
+
+MAX_UNKNOWN = MAX_ENTRIES // 2
+"""Number of entries that may belong to no known member. An open run has no list of the members that have left."""
+
+MAX_UNINVITED = 64
+"""The same for an invitation-only run, in which such entries predate the access list or are newer than it."""
 
 MAX_ROWS = 64
 """Upper bound on the number of slices in a message."""
@@ -76,23 +81,33 @@ class WorkCounter:
         return WorkCounter(self._keys, self._expand(self._keys, slice_count)[list(slices)])
 
     def merge(
-        self, rows: WorkCounter, slices: Sequence[int], slice_count: int, max_gain: float = math.inf
+        self,
+        rows: WorkCounter,
+        slices: Sequence[int],
+        slice_count: int,
+        members: Iterable[str] = (),
+        max_unknown: int = MAX_UNKNOWN,
     ) -> WorkCounter:
-        """Return the counter after an exchange.
+        """Return the counter after an exchange. No entry is ever removed, and empty ones are not added.
 
         Args:
             rows: The partner's result of `select`.
             slices: The slices that have been averaged.
             slice_count: Number of slices of the model.
-            max_gain: Limit on the growth of `total`. Work that exceeds it is counted in a later exchange.
+            members: The ids of the known members, whose entries are always added.
+            max_unknown: Limit on the number of other entries. If the partner's would exceed it, none of them is added.
         """
-        keys = np.union1d(self._keys, rows._keys)
+        new = np.setdiff1d(rows._keys[rows._counts.any(axis=0)], self._keys)
+        if len(self._keys) + len(new) > max_unknown and len(new):
+            known = np.fromiter(map(_key_of, members), np.int64)
+            if len(np.setdiff1d(np.union1d(self._keys, new), known)) > max_unknown:
+                new = np.intersect1d(new, known)
+        keys = np.union1d(self._keys, new[: MAX_ENTRIES - len(self._keys)])
+        is_kept = np.isin(rows._keys, keys)
+        theirs = WorkCounter(rows._keys[is_kept], rows._counts[:, is_kept])._expand(keys, len(slices))
         counts = self._expand(keys, slice_count)
-        gains = np.zeros_like(counts)
-        gains[list(slices)] = (rows._expand(keys, len(slices)) - counts[list(slices)]).clip(min=0)
-        if (gain := gains.sum(dtype=float) / slice_count) > max_gain:
-            gains = (gains * (max_gain / gain)).astype(np.int64)
-        return _drop_smallest(keys, counts + gains)
+        counts[list(slices)] = np.maximum(counts[list(slices)], theirs)
+        return WorkCounter(keys, counts)
 
     def limit(self, max_total: float) -> WorkCounter:
         """Return the counter with all entries scaled down to a total of `max_total`, rounding up, if it has more."""
@@ -156,10 +171,3 @@ def _key_of(peer_id: str) -> int:
 
 def _mean_work(counts: _Array) -> int:
     return min(int(counts.sum(dtype=float)) // len(counts), MAX_TOKENS)
-
-
-def _drop_smallest(keys: _Array, counts: _Array) -> WorkCounter:
-    if len(keys) <= MAX_ENTRIES:
-        return WorkCounter(keys, counts)
-    kept = np.sort(counts.sum(axis=0, dtype=float).argsort(kind="stable")[-MAX_ENTRIES:])
-    return WorkCounter(keys[kept], counts[:, kept])
