@@ -47,7 +47,7 @@ logger = logging.getLogger("peer")
         "peer export my-model",
         "peer export my-model --checkpoint best --home ~/second-peer",
         "peer export our-model peerloom:3vQB7B6MrGQZaxCuFg4oh...",
-        "peer export our-model --swarm 8",
+        "peer export our-model --swarm",
     ),
 )
 @click.argument("out", type=click.Path(path_type=Path))
@@ -61,21 +61,18 @@ logger = logging.getLogger("peer")
 @option("--no-eval", is_flag=True, help="Do not measure the loss, which can take minutes for a large model on a CPU.")
 @option(
     "--swarm",
-    "count",
     group="From the swarm",
-    type=click.IntRange(1, 64),
-    metavar="K",
-    help="Download the models of random peers until K of them agree. An even K is rounded up. No daemon is needed.  "
-    "[default with LINK: as many as a majority of the swarm needs, usually 5]",
+    is_flag=True,
+    help="Download the model of the run in the home folder from its peers, as LINK does. No daemon is needed.",
 )
 @bootstrap_option
 @activity("exporting")
-def command(out: Path, count: int | None, merge: bool, base: Path | None, float32: bool, **flags: Any) -> None:
+def command(out: Path, swarm: bool, merge: bool, base: Path | None, float32: bool, **flags: Any) -> None:
     """Export a model in transformers format to the new folder OUT.
 
     By default, a checkpoint of the local peer is exported. If a join link (LINK) is given, the model is instead
-    downloaded from the peers of the corresponding run. Their models are compared, and a robust average of those that
-    agree is exported.
+    downloaded from the peers of the corresponding run. If the run has ended, this is the model on which it has ended.
+    Otherwise, it is the model with the most work.
 
     The validation loss is measured first. An untrained or unverified model is written with a warning, and a model that
     is clearly worse than the initial weights is refused.
@@ -84,7 +81,7 @@ def command(out: Path, count: int | None, merge: bool, base: Path | None, float3
     and the run's manifest. A fine-tuned model has the layout, the untouched tensors and the other files of its base
     model. The daemon does not need to be stopped. To download from an invitation-only run, use your personal link.
     """
-    from_swarm = bool(count or flags["link"])
+    from_swarm = bool(swarm or flags["link"])
     if flags["data"] and flags["no_eval"]:
         raise click.UsageError("--data cannot be combined with --no-eval.")
     if flags["checkpoint"] and from_swarm:
@@ -92,7 +89,7 @@ def command(out: Path, count: int | None, merge: bool, base: Path | None, float3
     if str(out).startswith(PREFIX):
         raise click.UsageError("Specify the output folder before the link: peer export OUT LINK.")
     if flags["bootstrap"] and not from_swarm:
-        raise click.UsageError("--bootstrap only applies to downloads; add --swarm K.")
+        raise click.UsageError("--bootstrap only applies to downloads; add --swarm.")
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     config, home = _settings(flags)
     with loading_torch():
@@ -114,7 +111,7 @@ def command(out: Path, count: int | None, merge: bool, base: Path | None, float3
     is_base_served = run.lora is not None and not run.lora.base and run.lora.serve == "always"
     if (run.lora and merge) or (is_base_served and from_swarm):
         download_base(run, config, home)
-    found = _verified_weights(run, config, home, out, count, flags)
+    found = _verified_weights(run, config, home, out, from_swarm, flags)
     if found.measurement:
         gc.collect()  # Free the model that measured the loss before another one is built.
     release_freed_memory()
@@ -163,22 +160,22 @@ def _check_memory(run: Manifest, from_swarm: bool, evaluates: bool, merge: bool)
 
 
 def _verified_weights(
-    run: Manifest, config: Config, home: Home | None, out: Path, count: int | None, flags: dict[str, Any]
+    run: Manifest, config: Config, home: Home | None, out: Path, from_swarm: bool, flags: dict[str, Any]
 ) -> ModelSource:
-    """Return the weights of a checkpoint, or those that `count` peers agree on, with their measured loss."""
+    """Return the weights of a checkpoint, or those of the swarm, with their measured loss."""
     from peer.lm.daemon.download import client_options
     from peer.lm.export.loading import checkpoint_weights
     from peer.lm.export.swarm_weights import swarm_weights
 
-    if not (count or flags["link"]):
+    if not from_swarm:
         found = checkpoint_weights(Home(config.home), run, flags["checkpoint"])
         verifier = None if flags["no_eval"] else _verifier(run, config, home, flags["data"])
         return verifier.verify_checkpoint(found) if verifier else found
     options = client_options(run, config, home)
     verifier = None if flags["no_eval"] else _verifier(run, config, home, flags["data"])
-    # Store the downloads next to the output, because the system's temporary folder is often kept in memory.
+    # Store the download next to the output, because the system's temporary folder is often kept in memory.
     folder = next(each for each in (out, *out.absolute().parents) if os.path.isdir(each))
-    return swarm_weights(run, count, options, verifier, folder, home.amendment(run.run_id) if home else None)
+    return swarm_weights(run, options, verifier, folder, home.amendment(run.run_id) if home else None)
 
 
 def _verifier(run: Manifest, config: Config, home: Home | None, data: str | None) -> Verifier | None:

@@ -193,21 +193,21 @@ def test_the_exported_manifest_defines_the_same_run_in_any_folder(tmp_path: Path
 
 def test_contradictory_flags_are_refused(tmp_path: Path) -> None:
     out = tmp_path / "out"
-    with pytest.raises(UsageError, match="add --swarm K"):
+    with pytest.raises(UsageError, match="add --swarm"):
         export(out, "--bootstrap", BOOTSTRAP)
     with pytest.raises(UsageError, match="--checkpoint cannot be combined"):
-        export(out, "--swarm", "2", "--checkpoint", "best")
+        export(out, "--swarm", "--checkpoint", "best")
 
 
 def test_missing_bootstrap_or_run_is_an_actionable_error(home: Home, tmp_path: Path) -> None:
     out = tmp_path / "out"
     with pytest.raises(ConfigError, match="no bootstrap address is known; pass the address of a node or a peer"):
-        export(out, "--swarm", "2", "--home", home.path)
+        export(out, "--swarm", "--home", home.path)
     with pytest.raises(ConfigError, match="join link"):
-        export(out, "--swarm", "2", "--home", tmp_path / "none")
+        export(out, "--swarm", "--home", tmp_path / "none")
 
 
 def test_existing_file_is_refused_before_connecting(home: Home, tmp_path: Path) -> None:
     (tmp_path / "out").write_text("mine")
     with pytest.raises(ConfigError, match="already exists"):
-        export(tmp_path / "out", "--swarm", "2", "--home", home.path, "--bootstrap", BOOTSTRAP)
+        export(tmp_path / "out", "--swarm", "--home", home.path, "--bootstrap", BOOTSTRAP)

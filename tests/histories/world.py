@@ -118,7 +118,7 @@ class World:
         self.history.exports.append(ExportResult(donor.life, began_s, self.history.now_s, held, {**held, **downloaded}))
 
     async def export_swarm(self) -> None:
-        """Export the model on which a sample of the peers agrees."""
+        """Export the run's model from its peers."""
 
         def copy_models() -> list[Model]:
             return [each.process.copy_model() for each in self.machines if each.process is not None]
@@ -138,7 +138,7 @@ class World:
         finally:
             await network.close()
         self.history.note("exporter", "message", f"{found}: {found.warnings}")
-        if not found.warnings:
+        if found.round:
             exported = {name: each.clone() for name, each in found.weights.items()}
             self.history.swarm_exports.append(SwarmExport(began_s, self.history.now_s, held + copy_models(), exported))
 

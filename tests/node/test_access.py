@@ -287,7 +287,7 @@ async def test_work_that_is_not_in_the_model_is_not_credited(tmp_path: Path) -> 
     await swarm.train(6, swarm.join_with(link))
     client = member_list.MemberList(await start_client(swarm.hub, "client"), swarm.run, is_client=True)
     await client.refresh_amendment()
-    exported = await WeightsFetcher(swarm.run, export_layout(swarm.run), client, None, tmp_path).fetch(1)
+    exported = await WeightsFetcher(swarm.run, export_layout(swarm.run), client, None, tmp_path).fetch()
     await swarm.stop()
     most = kept + sum(each["tokens"] for each in swarm.events(ada, "round")[lost - 2 :])
     saved = checkpoint_weights(swarm.home, swarm.run)

@@ -1,7 +1,6 @@
 """One peer with arbitrary values in its record, offers and answers cannot keep the honest peers from succeeding.
 
-All peers are simulated, and the liar's network falsifies its messages. tests/lm/export/test_swarm_weights.py does the
-same for the downloads of an export.
+All peers are simulated, and the liar's network falsifies its messages.
 """
 
 from __future__ import annotations
@@ -24,7 +23,6 @@ from peer.errors import ProtocolError
 from peer.events import EventRecord
 from peer.lm.data.sampler import heldout_batches
 from peer.lm.data.token_files import Corpus
-from peer.lm.export.agreement import average, find_agreement, median_shares, relative_distance
 from peer.lm.export.loading import load_weights
 from peer.lm.training.evaluation import mean_loss
 from peer.net.base import Serve, Stream
@@ -138,12 +136,11 @@ class LyingNetwork(MemoryNetwork):
 
 
 class Outcome(NamedTuple):
-    """The honest peers' step counts and losses, the time at which all have finished, and the exported model's loss."""
+    """The honest peers' step counts and losses, and the time at which all have finished."""
 
     steps: list[int]
     losses: list[float]
     end_s: float
-    exported_loss: float
 
 
 def train(lies: Lies, noise: float) -> Outcome:
@@ -176,12 +173,8 @@ def train(lies: Lies, noise: float) -> Outcome:
     batches = list(heldout_batches(world.corpora[0].heldout, 16, 64, 64))
     models = [copied(peer.weights) for peer in world.peers]
     losses = [mean_loss(load_weights(world.model, each), batches, CPU) for each in models]
-    distances = [[relative_distance(one, other) for other in models] for one in models]
-    agreeing = find_agreement(distances)
-    shares = median_shares([[distances[one][other] for other in agreeing] for one in agreeing])
-    exported = load_weights(world.model, average([models[index] for index in agreeing], shares))
     steps = [peer.replica.state.step for peer in honest]
-    return Outcome(steps, losses[:HONEST], max(round_ends_s), mean_loss(exported, batches, CPU))
+    return Outcome(steps, losses[:HONEST], max(round_ends_s))
 
 
 @cache
@@ -195,7 +188,6 @@ def check(lies: Lies, noise: float) -> None:
     assert 0.3 * expected.end_s <= found.end_s <= 1.35 * expected.end_s
     assert min(found.steps[:JOINER]) >= 0.3 * STEPS and found.steps[JOINER] >= 0.3 * STEPS - JOIN_S
     assert max(found.losses) < 1.02 * max(expected.losses) < 0.7 * np.log(256)
-    assert found.exported_loss < 1.01 * max(found.losses)
 
 
 FASTEST = {"Record.tokens_per_s": 1e9} | dict.fromkeys(

@@ -12,7 +12,6 @@ from benchmarks.poison import present_weights
 from peer.averaging.pacing import MIN_EXCHANGE_BYTES, UPLOAD_SHARE
 from peer.errors import ConfigError
 from peer.events import EventRecord
-from peer.lm.export.agreement import relative_distance
 from peer.net.records.liveness import SHORTEST_INTERVAL_S
 from peer.replica.outer_step import local_update_norm
 from peer.replica.state import State, Tensors
@@ -32,6 +31,11 @@ from tests.simulation.tiny_world import (
 )
 
 EMBEDDING = "transformer.wte.weight"
+
+
+def relative_distance(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> float:
+    first, second = (torch.cat([each[name].flatten() for name in one]) for each in (one, other))
+    return float((first - second).norm() / min(first.norm(), second.norm()))
 
 
 def default_experiment(rounds: int, peers: int = 3) -> Experiment:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from peer.errors import ConfigError
-from peer.lm.export.model_source import ModelSource
+from peer.lm.export.model_source import ModelSource, Standing
 from peer.lm.manifest import Manifest
 from peer.lm.models import adapter_files, causal_lm, configs, hub
 from peer.lm.models.tokenizer import Tokenizer
@@ -131,20 +131,26 @@ def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> Mo
     if last and entry and (best := entry.validation):
         losses = f"{best.loss:.2f} instead of {last.loss:.2f}"
         logger.warning(f"round {best.round} has a lower validation loss ({losses}); select it with --checkpoint best")
-    is_agreed = name in (None, "latest") and not found.warnings and _has_agreed(home, found.state.round)
-    origin = "the model on which the peers ended" if is_agreed else "a checkpoint of one peer"
+    is_latest = name in (None, "latest") and not found.warnings
+    standing = _find_standing(home, found.state.round) if is_latest else Standing.INTERIM
+    origin = "the model on which the peers ended" if standing is Standing.FINAL else "a checkpoint of one peer"
     access = AmendmentStore(run, home.amendment(run.run_id)).current.access
     credits = count_credits(access, found.state.counter.work_of)
     return ModelSource(
-        found.state.model_tensors, found.state.round, origin, recorded=last, credits=credits, is_agreed=is_agreed
+        found.state.model_tensors, found.state.round, origin, recorded=last, credits=credits, standing=standing
     )
 
 
-def _has_agreed(home: Home, round: int) -> bool:
-    """Return whether the peer in `home` has ended in this round, on one model with other peers."""
+def _find_standing(home: Home, round: int) -> Standing:
+    """Return whether the peer in `home` has ended in this round, and if so, whether on one model with other peers."""
     status = fold(event_log.read_recent(home.events))
-    partners = [each["peers"] for each in event_log.read_history(home.events) if each["event"] == "round"]
-    return status.is_one_model and status.round == round and any(partners[-1:])
+    history = list(event_log.read_history(home.events))
+    partners = [each["peers"] for each in history if each["event"] == "round"]
+    if status.is_one_model:
+        return Standing.FINAL if status.round == round and any(partners[-1:]) else Standing.INTERIM
+    verdicts = [each.get("verdict") for each in history if each["event"] in ("start", "stop")]
+    is_unconfirmed = verdicts[-1:] == ["unconfirmed"] or status.phase == "finishing"
+    return Standing.UNCONFIRMED if is_unconfirmed else Standing.INTERIM
 
 
 def load_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:

@@ -9,13 +9,12 @@ from pathlib import Path
 
 from peer import __version__
 from peer.lm.data import source
-from peer.lm.export.model_source import ModelSource, PeerReport
+from peer.lm.export.model_source import ModelSource
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, configs, quantization
 from peer.lm.models.full_model import FullModel, multimodal_class
 from peer.membership.credits import Credit, credit_rows
 from peer.system.home import RUN_FILE
-from peer.system.units import counted
 
 CARD_FILE = "README.md"
 
@@ -116,7 +115,7 @@ tags: [peerloom, {run.config["model_type"]}]
 - **Weights:** {found}
 - **Validation loss** (nats per token): {found.validation_loss}
 {rounding}- **Verification:** {_describe_verification(found)}
-{_peer_table(found.peers)}
+
 ```python
 {code}
 ```
@@ -132,24 +131,7 @@ def describe_data(sources: Sequence[str]) -> str:
 
 def _describe_verification(found: ModelSource) -> str:
     evaluation = "evaluated on the exporting machine" if found.measurement else "not evaluated during the export"
-    if found.is_agreed:
-        return f"{evaluation}; at the end of the run, most peers were measured to hold this model"
-    if not found.peers:
-        return f"{evaluation}; the export did not ask other peers for their models"
-    return f"{evaluation}; the models of {found.agreeing} of {counted(found.asked, 'randomly chosen peer')} agree"
-
-
-def _peer_table(peers: Sequence[PeerReport]) -> str:
-    if not peers:
-        return ""
-    lines = ["", "| Peer | Agrees | Measured loss | Round (self-reported) | Tokens (self-reported) |"]
-    lines.append("|---|---|---:|---:|---:|")
-    for peer in peers:
-        loss = "" if peer.loss is None else f"{peer.loss:.4f}"
-        lines.append(
-            f"| `{peer.peer_id}` | {'yes' if peer.agrees else 'no'} | {loss} | {peer.round} | {peer.tokens:,} |"
-        )
-    return "\n".join(lines) + "\n"
+    return f"{evaluation}; {found.standing.value}"
 
 
 def _credit_table(credits: Sequence[Credit], unit: str) -> str:

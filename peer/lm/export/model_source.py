@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from enum import Enum
 
 from peer.membership.credits import Credit
-from peer.membership.quorum import Vote
 from peer.net.records.summary import CLEAR_MARGIN
 from peer.net.records.validation import Validation, with_margin
 from peer.replica.state import Tensors
-
-MIN_PEERS = 3
-"""Number of peers that must send their models for one dishonest peer to be outvoted."""
 
 MIN_IMPROVEMENT = 0.001
 """Relative improvement over the baseline loss below which a model counts as untrained."""
@@ -47,22 +44,12 @@ class Measurement:
         return f"{self.loss:.4f} on {self.data}, compared with {self.baseline_loss:.4f} for {self.baseline}"
 
 
-@dataclass(frozen=True)
-class PeerReport:
-    """A peer whose model was downloaded.
+class Standing(Enum):
+    """How a model relates to the end of its run. Each value is the description in the model card."""
 
-    Attributes:
-        round: Self-reported round.
-        tokens: Self-reported token count.
-        loss: Measured validation loss, or None if there is no validation data.
-        agrees: Whether the model is one of those that agree (see `peer.lm.export.agreement`).
-    """
-
-    peer_id: str
-    round: int
-    tokens: int
-    loss: float | None
-    agrees: bool
+    INTERIM = "this is the model of one peer, and is not known to be the result of the run"
+    UNCONFIRMED = "this is the last model of a peer that could not confirm that the others hold it too"
+    FINAL = "at the end of the run, most peers were measured to hold this model"
 
 
 @dataclass(frozen=True)
@@ -70,15 +57,12 @@ class ModelSource:
     """A model's tensors and the evidence for their quality.
 
     Attributes:
-        round: Round of the checkpoint, or the median of the rounds that the peers report.
-        origin: How the weights were obtained, such as "the average of 3 peers".
+        round: Round of the checkpoint, or the one that the donor reports.
+        origin: How the weights were obtained, such as "a checkpoint of one peer".
         measurement: The loss of these weights, or None if it was not measured.
         recorded: The last validation result that is stored in the checkpoint. It may predate the weights.
-        peers: The peers whose models were downloaded. This tuple is empty for a checkpoint.
-        asked: Number of peers that were asked for their model, including those that did not send it.
-        vote: Whether the peers that agree are a majority, or None for a checkpoint.
         credits: The invited members of the run and their work in these weights.
-        is_agreed: Whether this is a checkpoint whose peer has measured most others to hold the same model.
+        standing: Whether the run has ended on these weights.
     """
 
     weights: Tensors
@@ -86,16 +70,8 @@ class ModelSource:
     origin: str
     measurement: Measurement | None = None
     recorded: Validation | None = None
-    peers: tuple[PeerReport, ...] = ()
-    asked: int = 0
-    vote: Vote | None = None
     credits: tuple[Credit, ...] = ()
-    is_agreed: bool = False
-
-    @property
-    def agreeing(self) -> int:
-        """Number of peers whose models agree."""
-        return sum(peer.agrees for peer in self.peers)
+    standing: Standing = Standing.INTERIM
 
     @property
     def validation_loss(self) -> str:
@@ -123,18 +99,12 @@ class ModelSource:
             )
         elif self.round == 0:
             found.append("this model is untrained: it has not completed a round; export it again later")
-        believed = " and ".join(each.peer_id[:8] for each in self.peers if each.agrees)
-        if self.vote and not self.vote.is_majority:
+        if self.standing is Standing.UNCONFIRMED:
             found.append(
-                f"this model is unverified: it has no majority ({self.vote.reason}), so the export had to believe "
-                f"{believed}; try again, or ask more peers with --swarm"
+                "this model is unconfirmed: its peer has ended without confirming that the other peers hold it too; "
+                "complete the final averaging by starting the peers again with --serve, and export it again"
             )
-        elif 0 < len(self.peers) < MIN_PEERS:
-            found.append(
-                f"this model is unverified: fewer than {MIN_PEERS} peers sent their models, so the export had to "
-                f"believe {believed}; use it only if you trust them"
-            )
-        if not (measured or self.recorded or self.peers):
+        if not (measured or self.recorded or self.standing is Standing.FINAL):
             found.append("this model is unverified: its loss was not measured; export it with --data FILE")
         return found
 

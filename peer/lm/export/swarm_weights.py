@@ -1,30 +1,30 @@
-"""Download the models of randomly chosen peers, compare them, and return their robust average.
+"""Download a run's model from one of its peers.
 
-What a peer reports about itself can exclude that peer, but never makes it more likely to be chosen.
+If the run has ended, that is the model on which it has ended, and no other. Until then, it is the model with the most
+work that the time allows and that does not measure as broken.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import dataclass, field
+from dataclasses import replace
 from pathlib import Path
-from statistics import median_low
 
 from peer.errors import ConfigError, ProtocolError, Unreachable
-from peer.lm.export.agreement import average, find_agreement, median_shares, relative_distance
-from peer.lm.export.model_source import MIN_PEERS, Measurement, ModelSource, PeerReport
+from peer.lm.export.model_source import ModelSource, Standing
 from peer.lm.export.verification import Verifier
 from peer.lm.manifest import Manifest
 from peer.membership.credits import count_credits
 from peer.membership.member_list import MemberList
-from peer.membership.quorum import Vote, count_votes
 from peer.net.base import Network
 from peer.net.client import ClientOptions, client_session
+from peer.net.records.fingerprint import MAX_DISTANCE, SIZE, Fingerprint, Projection
+from peer.net.records.liveness import LIFE_S, is_fresh
 from peer.net.records.member import Member
-from peer.net.records.work_counter import WorkCounter
-from peer.replica.state import Tensors, state_of
-from peer.run.access import AccessList
+from peer.net.records.summary import StateSummary, check_partner
+from peer.replica.fingerprinting import project_weights
+from peer.replica.state import State, state_of
 from peer.run.amendment_store import AmendmentStore
 from peer.run.definition import Run
 from peer.statesync.blocks import BlockLayout
@@ -33,115 +33,36 @@ from peer.statesync.state_file import StateFile, file_bytes
 from peer.statesync.transfer import SLOW_TIMEOUT_S
 from peer.system import files, runtime
 from peer.system.progress import activity
-from peer.system.units import counted, duration, size
+from peer.system.units import counted, size
 
 logger = logging.getLogger(__name__)
 
 POLL_S = 1.0
 SEARCH_S = 20.0
-"""Timeout, in seconds, for the DHT search. After this time, the peers found so far are used."""
-
-SIGMAS = 2.2
-"""See `peer.membership.quorum.SIGMAS`. Each vote is a download, so this is the most that five unanimous ones exceed."""
-
-MAX_MODELS = 15
+"""Time for which the export waits for a peer that has the model to appear in the DHT."""
 
 MAX_FAILURES = 64
 """Number of failed downloads after which no more peers are asked."""
 
-PATIENCE_S, USUAL_BITS_PER_S = 10.0, 20e6
-"""A download is overdue after `PATIENCE_S` seconds plus the time that it would take at `USUAL_BITS_PER_S`."""
-
-MAX_CONCURRENT = 2
-"""Maximum number of concurrent downloads. A second download starts only if the first one is overdue."""
+MAX_NAMED = 5
 
 SLOWEST_BITS_PER_S = 5e5
 """A download is abandoned once it has fallen `SLOW_TIMEOUT_S` seconds behind this rate."""
 
-
-@dataclass(frozen=True)
-class _Candidate:
-    """A downloaded model. Its tensors are mapped from a temporary file, and its round and tokens are self-reported."""
-
-    peer_id: str
-    round: int
-    tokens: int
-    weights: Tensors
-    counter: WorkCounter
-
-
-@dataclass
-class _Comparison:
-    """The downloaded models with their losses and pairwise distances. Broken models take no part in the decision."""
-
-    verifier: Verifier | None
-    candidates: list[_Candidate] = field(default_factory=list)
-    measurements: list[Measurement | None] = field(default_factory=list)
-    distances: list[list[float]] = field(default_factory=list)
-    broken: list[PeerReport] = field(default_factory=list)
-
-    def __len__(self) -> int:
-        return len(self.candidates) + len(self.broken)
-
-    def add(self, new: _Candidate) -> None:
-        """Measure a model and compare it with the previous models."""
-        measurement = self.verifier.measure(new.weights) if self.verifier else None
-        loss = f" with a validation loss of {measurement}" if measurement else ""
-        logger.info(f"peer {new.peer_id[:8]} sent weights{loss}")
-        if measurement and measurement.is_broken:
-            self.broken.append(PeerReport(new.peer_id, new.round, new.tokens, measurement.loss, agrees=False))
-            return
-        row = [relative_distance(new.weights, each.weights) for each in self.candidates]
-        for others, distance in zip(self.distances, row, strict=True):
-            others.append(distance)
-        self.distances.append([*row, 0.0])
-        self.candidates.append(new)
-        self.measurements.append(measurement)
-
-    @property
-    def agreeing(self) -> list[int]:
-        """Indices of the candidates that agree."""
-        return find_agreement(self.distances)
-
-    def combine(self, asked: int, vote: Vote, access: AccessList) -> ModelSource:
-        """Return the geometric median of the models that agree, and credit each member with the median of its counts.
-
-        Raises:
-            ConfigError: If the result is clearly worse than the baseline, although none of the models is.
-        """
-        agreeing = self.agreeing
-        weights = self.candidates[agreeing[0]].weights
-        measurement = self.measurements[agreeing[0]]
-        origin = "the model of 1 peer"
-        if len(agreeing) > 1:
-            distances = [[self.distances[one][other] for other in agreeing] for one in agreeing]
-            weights = average([self.candidates[index].weights for index in agreeing], median_shares(distances))
-            measurement = self.verifier.measure(weights) if self.verifier else None
-            spread = max(map(max, distances))
-            origin = f"the average of {len(agreeing)} peers whose weights differ by up to {spread:.2%}"
-        if measurement and measurement.is_broken:
-            raise ConfigError(f"{origin} is unusable; try again later, or export the checkpoint of a peer")
-        reports = [
-            PeerReport(each.peer_id, each.round, each.tokens, measured.loss if measured else None, index in agreeing)
-            for index, (each, measured) in enumerate(zip(self.candidates, self.measurements, strict=True))
-        ]
-        round = median_low(each.round for each in reports if vote.is_majority or each.agrees)
-        counters = [self.candidates[index].counter for index in agreeing]
-        credits = count_credits(access, lambda peer_id: median_low(each.work_of(peer_id) for each in counters))
-        peers = (*reports, *self.broken)
-        return ModelSource(weights, round, origin, measurement, peers=peers, asked=asked, vote=vote, credits=credits)
+NO_ORIGIN = (0.0,) * SIZE
+"""Stands in for the projection of the initial weights, which arrives only with a download."""
 
 
 class WeightsFetcher:
-    """Downloads the models of random peers until enough of them agree.
+    """Downloads a run's model from one peer after another, until one has sent it.
 
     Args:
         run: The definition of the run.
         layout: The exact layout of the model's tensors.
         members: The run's member list.
-        verifier: Measures each model. If None, the models are only compared with each other.
-        folder: An existing folder for temporary files, which take 4 bytes per parameter for each peer.
-        search_s: Time to wait for more peers to appear in the DHT.
+        verifier: Measures the model, or None to skip that.
+        folder: An existing folder for a temporary file, which takes 4 bytes per parameter.
+        search_s: See `SEARCH_S`.
     """
 
     def __init__(
@@ -154,133 +75,144 @@ class WeightsFetcher:
         search_s: float = SEARCH_S,
     ) -> None:
         self._run = run
-        self._members = members
-        self._folder = folder
         self._layout = layout
+        self._members = members
+        self._verifier = verifier
+        self._folder = folder
         self._search_end_s = runtime.monotonic() + search_s
-        self._comparison = _Comparison(verifier)
-        self._asked: set[str] = set()
+        self._finishers: dict[str, Fingerprint] = {}  # the models on which members have ended the run
+        self._origin: Projection = NO_ORIGIN
         self._failures: dict[str, str] = {}
-        self._downloads: dict[asyncio.Task[_Candidate], str] = {}
+        self._broken = 0
 
-    async def fetch(self, count: int | None = None) -> ModelSource:
-        """Return the robust average of a majority of the sampled peers, or else that of the largest group.
-
-        Args:
-            count: If None, peers are asked until those that agree are a majority of the swarm beyond the sampling
-                error, which takes five if all agree. Otherwise, `count` peers that agree are enough if they are a
-                majority of those that were asked, and at most 2 × `count` + 1 models are downloaded. The number of
-                models is odd, unless no peer is left.
+    async def fetch(self) -> ModelSource:
+        """Return the run's model.
 
         Raises:
-            Unreachable: If no peer sends its weights, or if most peers have not applied the latest rollback.
-            ConfigError: If all models are clearly worse than the baseline, or if the disk is full.
+            Unreachable: If no peer sends it.
+            ConfigError: If it is clearly worse than the baseline, or if the disk is full.
         """
-        try:
-            await self._collect(count)
-        finally:
-            for download in self._downloads:
-                download.cancel()
-            await asyncio.gather(*self._downloads, return_exceptions=True)
-        if self._comparison.candidates:
-            return await asyncio.to_thread(
-                self._comparison.combine,
-                len(self._asked),
-                self._vote(is_sample=not count),
-                self._members.amendment.access,
+        while len(self._failures) < MAX_FAILURES and (donor := await self._find_donor()):
+            try:
+                return await self._fetch_from(donor)
+            except (ProtocolError, Unreachable) as error:
+                self._failures[donor.peer_id] = str(error)
+                logger.info(f"skipping peer {donor.peer_id[:8]}: {error}")
+        raise self._explain_failure()
+
+    async def _find_donor(self) -> Member | None:
+        """Return the best peer that has not been asked yet, or None if none appears before the search ends."""
+        members = self._members
+        while True:
+            live = await members.refresh(voters=True)
+            if not live and not self._failures:
+                await members.check_versions()
+            self._finishers = self._select_finishers([*await members.find_last_records(), *live])
+            if donor := self._choose_donor([each for each in live if each.peer_id not in self._failures]):
+                return donor
+            if self._broken or runtime.monotonic() >= self._search_end_s:
+                return None
+            await asyncio.sleep(POLL_S)
+
+    def _is_current(self, record: Member) -> bool:
+        """Return whether a record has the latest rollback, and progress that the time allows."""
+        is_possible = self._members.is_possible(record.summary, record.expires_s - LIFE_S)
+        return is_possible and record.summary.generation == self._members.amendment.generation
+
+    def _has_ended(self, summary: StateSummary) -> bool:
+        return self._run.has_ended(self._members.amendment, summary.round, summary.tokens)
+
+    def _select_finishers(self, records: list[Member]) -> dict[str, Fingerprint]:
+        return {
+            each.peer_id: each.summary.fingerprint
+            for each in sorted(records, key=lambda each: each.peer_id)
+            if _has_succeeded(each.summary) and each.summary.fingerprint
+            if self._is_current(each) and self._has_ended(each.summary)
+        }
+
+    def _find_final_model(self) -> dict[str, Fingerprint]:
+        """Return the largest group of members that have ended the run on one model. It is empty until the end."""
+        groups = (
+            {name: each for name, each in self._finishers.items() if center.matches(each, self._origin)}
+            for center in self._finishers.values()
+        )
+        return max(groups, key=len, default={})
+
+    def _choose_donor(self, live: list[Member]) -> Member | None:
+        members = self._members
+        donors = [each for each in live if self._is_current(each)]
+        if final := self._find_final_model().values():
+            donors = [
+                donor
+                for donor in donors
+                if (held := donor.summary.fingerprint) and any(each.matches(held, self._origin) for each in final)
+            ]
+        if not donors:
+            return None
+        best = max(donors, key=lambda each: (is_fresh(each, members.now()), each.summary.tokens))
+        # An auxiliary peer averages with all members and takes no steps, so it is the closest to their mean.
+        for each in donors:
+            is_same = check_partner(best.summary, each.summary) is None and each.summary.weights == best.summary.weights
+            if members.is_auxiliary(each.peer_id) and is_same and not best.summary.is_far_ahead_of(each.summary):
+                return each
+        return best
+
+    async def _fetch_from(self, donor: Member) -> ModelSource:
+        state = await self._download(donor)
+        name = f"peer {donor.peer_id[:8]}"
+        if self._finishers:
+            await self._check_final(state)
+            standing = Standing.FINAL
+            origin = f"the model on which the peers ended, from {name}"
+        else:
+            standing = Standing.UNCONFIRMED if self._has_ended(donor.summary) else Standing.INTERIM
+            origin = f"the current model of {name}"
+        measurement = await asyncio.to_thread(self._verifier.measure, state.model_tensors) if self._verifier else None
+        if measurement and measurement.is_broken:
+            self._broken += 1
+            if standing is Standing.FINAL:  # The other holders have the same weights.
+                raise self._explain_failure()
+            raise ProtocolError("worse", f"its weights have a validation loss of {measurement}")
+        credits = count_credits(self._members.amendment.access, state.counter.work_of)
+        return ModelSource(state.model_tensors, state.round, origin, measurement, credits=credits, standing=standing)
+
+    async def _check_final(self, state: State) -> None:
+        """Raise `ProtocolError` unless downloaded weights match the recorded fingerprint of the final model."""
+        self._origin = state.origin or NO_ORIGIN
+        final = list(self._find_final_model().values())
+        measured = await asyncio.to_thread(_measure_fingerprint, state, final[0])
+        if not any(each.distance(measured, self._origin) <= MAX_DISTANCE for each in final):
+            raise ProtocolError("malformed", "its weights are not those on which the run has ended")
+
+    def _explain_failure(self) -> ConfigError | Unreachable:
+        if self._broken:
+            return ConfigError(
+                f"the weights from {counted(self._broken, 'peer')} are clearly worse than an untrained model; try "
+                "again later, or ask the organizer for a checkpoint. To skip this check, add --no-eval"
             )
-        if broken := self._comparison.broken:
-            raise ConfigError(
-                f"the weights from {counted(len(broken), 'peer')} are clearly worse than an untrained model; try again "
-                "later, or ask the organizer for a checkpoint. To skip this check, add --no-eval"
+        why = "; ".join(f"{peer_id[:8]}: {detail}" for peer_id, detail in self._failures.items()) or "none was found"
+        amendment = self._members.amendment
+        if holders := list(self._find_final_model())[:MAX_NAMED]:
+            names = " or ".join(amendment.access.invited.get(each) or f"peer {each[:8]}" for each in holders)
+            return Unreachable(
+                f"run {self._run.run_id} has ended, but no peer sent its final model ({why}); ask {names} to serve it "
+                "with: peer join --serve"
             )
-        why = "; ".join(f"{peer_id[:8]}: {detail}" for peer_id, detail in self._failures.items())
-        raise Unreachable(
-            f"no peer of run {self._run.run_id} sent its weights ({why or 'none was found'}); check the join link "
-            "or --bootstrap. If the run has ended, ask a participant to serve the model with: peer join --serve"
+        wanted = "weights that follow the latest rollback" if amendment.rollback else "its weights"
+        return Unreachable(
+            f"no peer of run {self._run.run_id} sent {wanted} ({why}); check the join link or --bootstrap. If the run "
+            "has ended, ask a participant to serve the model with: peer join --serve"
         )
 
-    async def _collect(self, count: int | None) -> None:
-        overdue_s = PATIENCE_S + 8 * self._layout.size_bytes / USUAL_BITS_PER_S
-        is_overdue = False
-        while len(self._comparison) < (2 * count + 1 if count else MAX_MODELS) and not self._is_decided(count):
-            if len(self._downloads) < (MAX_CONCURRENT if is_overdue else 1):
-                if member := await self._choose_peer():
-                    self._asked.add(member.peer_id)
-                    self._downloads[asyncio.create_task(self._download(member))] = member.peer_id
-                elif not self._downloads or self._vote(is_sample=not count).is_majority:
-                    for peer_id in self._downloads.values():
-                        logger.info(f"skipping peer {peer_id[:8]}: it is slow, and a majority already agrees")
-                    return
-            done, _ = await asyncio.wait(self._downloads, timeout=overdue_s, return_when=asyncio.FIRST_COMPLETED)
-            is_overdue = is_overdue or not done
-            for download in done:
-                peer_id = self._downloads.pop(download)
-                try:
-                    await asyncio.to_thread(self._comparison.add, download.result())
-                except (ProtocolError, Unreachable) as error:
-                    self._failures[peer_id] = str(error)
-                    logger.info(f"skipping peer {peer_id[:8]}: {error}")
-            is_overdue = is_overdue and bool(self._downloads)
-
-    def _vote(self, is_sample: bool) -> Vote:
-        """Return the vote on the models that agree. A peer that has been asked counts even if it has sent nothing."""
-        found = self._comparison
-        agreeing = found.agreeing
-        ballots = {each.peer_id: index in agreeing for index, each in enumerate(found.candidates)}
-        return count_votes({**dict.fromkeys(self._asked), **ballots}, self._members.count if is_sample else 0, SIGMAS)
-
-    def _is_decided(self, count: int | None) -> bool:
-        vote = self._vote(is_sample=not count)
-        # Two halves that differ would count as models that agree, because no smaller radius contains a majority.
-        is_odd = len(self._comparison.candidates) % 2 == 1
-        return vote.is_majority and is_odd and len(vote.holders) >= (count or MIN_PEERS)
-
-    @property
-    def _generation(self) -> int:
-        return self._members.amendment.generation
-
-    async def _choose_peer(self) -> Member | None:
-        """Return a random peer that has not been asked yet, or None if none appears before the search ends.
-
-        Raises:
-            Unreachable: If most peers are not at the generation of the latest rollback. Choosing among the others would
-                favor a peer that falsely reports this generation.
-        """
-        has_waited = False
-        while len(self._failures) < MAX_FAILURES:
-            live = await self._members.refresh()
-            if not live and not self._asked:
-                await self._members.check_versions()
-            current = [member for member in live if member.summary.generation == self._generation]
-            is_rolling_back = count_votes({each.peer_id: each not in current for each in live}).is_majority
-            unasked = [member for member in current if member.peer_id not in self._asked]
-            if unasked and not is_rolling_back:
-                return runtime.rng().choice(unasked)
-            if (left_s := self._search_end_s - runtime.monotonic()) <= 0:
-                if is_rolling_back:
-                    raise Unreachable("most peers have not applied the latest rollback; try again in a few minutes")
-                break
-            if self._asked and not has_waited:
-                logger.info("waiting up to %s for another peer to compare with", duration(left_s))
-            has_waited = True
-            await asyncio.sleep(POLL_S)
-        return None
-
-    async def _download(self, member: Member) -> _Candidate:
+    async def _download(self, member: Member) -> State:
         """Download a model and map it from a deleted file, so that the system can evict it from memory."""
         try:
             with files.scratch_folder(str(self._folder)) as folder:
                 download = await self._fill(StateFile(folder / "weights", self._layout), member)
-                state = await asyncio.to_thread(download.state, member)
+                return await asyncio.to_thread(download.state, member)
         except OSError as error:
             advice = files.disk_error_advice(error, self._folder, file_bytes(self._layout))
             raise ConfigError(f"cannot store the downloaded weights: {advice}") from error
-        if state.generation != self._generation:
-            raise ProtocolError("rollback", "the peer's weights do not match the latest rollback")
-        return _Candidate(
-            member.peer_id, state.round, download.headers[member.peer_id].tokens, state.model_tensors, state.counter
-        )
 
     async def _fill(self, file: StateFile, member: Member) -> Download:
         clock = asyncio.get_running_loop().time
@@ -308,6 +240,15 @@ class WeightsFetcher:
         return download
 
 
+def _has_succeeded(summary: StateSummary) -> bool:
+    return summary.has_succeeded
+
+
+def _measure_fingerprint(state: State, recorded: Fingerprint) -> Fingerprint:
+    """Return a downloaded state's fingerprint. The frozen part is not measured, because a download may omit it."""
+    return replace(recorded, weights=project_weights(state.weights))
+
+
 def export_layout(run: Manifest) -> BlockLayout:
     """Return the layout in which an export downloads a run's model."""
     return BlockLayout.of(state_of(run.build_on_meta(), with_frozen=not run.lora), is_exact=True)
@@ -315,7 +256,6 @@ def export_layout(run: Manifest) -> BlockLayout:
 
 def swarm_weights(
     run: Manifest,
-    count: int | None,
     options: ClientOptions,
     verifier: Verifier | None,
     folder: Path,
@@ -335,6 +275,6 @@ def swarm_weights(
         await members.refresh_amendment()
         if options.identity and options.identity.peer_id not in members.amendment.access.invited:
             raise Unreachable("no peer has sent an access list that contains your invitation; try again later")
-        return await WeightsFetcher(run, export_layout(run), members, verifier, folder).fetch(count)
+        return await WeightsFetcher(run, export_layout(run), members, verifier, folder).fetch()
 
     return client_session(options, fetch)

@@ -191,7 +191,7 @@ def export_need(
 
     Args:
         run: The run's manifest.
-        from_swarm: Whether the models of several peers are downloaded and averaged. Their number does not matter.
+        from_swarm: Whether the model is downloaded.
         has_gpu: Whether the loss may be measured on a GPU.
         merge: Whether adapters are merged into their base model, which is done one shard at a time.
         evaluates: Whether the loss is measured, for which a LoRA run loads its base model.
@@ -209,10 +209,10 @@ def export_need(
     parts = {
         "program": PROCESS_BYTES + has_gpu * GPU_RUNTIME_BYTES,
         "weights": weights_bytes,
-        # Checking and averaging take up to three temporary copies of one parameter.
+        # Checking takes up to three temporary copies of one parameter.
         "workspace": max(logit_bytes, 3 * 4 * model.largest),
     }
     if from_swarm:
-        parts |= {"average": 4 * model.trained, "state transfers": model.transfer_bytes}
+        parts["state transfers"] = model.transfer_bytes
     advice = "export with --no-eval" if run.lora else "export on another machine with the join link"
     return MemoryNeed(f"exporting {run.model}", parts, advice)

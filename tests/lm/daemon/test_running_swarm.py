@@ -92,9 +92,9 @@ def test_metrics_are_the_sums_of_the_event_log(swarm: ProcessSwarm) -> None:
 def test_the_model_is_exported_while_its_daemons_train(swarm: ProcessSwarm) -> None:
     swarm.until(lambda: swarm.events("ben", "checkpoint"))
     run_peer("export", swarm.folder / "one", "--home", swarm.folder / "ben")
-    run_peer("export", swarm.folder / "average", "--swarm", "3", "--home", swarm.folder / "ben")
-    assert re.search("[23] of 3 randomly chosen peers agree", (swarm.folder / "average" / "README.md").read_text())
-    for name in ("one", "average"):
+    run_peer("export", swarm.folder / "fetched", "--swarm", "--home", swarm.folder / "ben")
+    assert "the current model of peer" in (swarm.folder / "fetched" / "README.md").read_text()
+    for name in ("one", "fetched"):
         model = AutoModelForCausalLM.from_pretrained(swarm.folder / name)
         assert model(torch.arange(9).view(1, 9)).logits.shape == (1, 9, 257)
 

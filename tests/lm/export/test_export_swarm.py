@@ -1,4 +1,4 @@
-"""`peer export --swarm`: the model that real daemons agree on, found with and without a home."""
+"""`peer export --swarm`: the model of real daemons, found with and without a home."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ pytestmark = pytest.mark.realtime
 NAMES = ("ann", "ben", "cat")
 
 
-def averaged(swarm: ProcessSwarm, out: str) -> set[str]:
-    """Return the names of the contributing peers listed in a model card."""
+def donors(swarm: ProcessSwarm, out: str) -> set[str]:
+    """Return the names of the peers that a model card names as the source of its weights."""
     card = (swarm.folder / out / "README.md").read_text()
-    return {name for name in NAMES if f"`{swarm.peer_id(name)}` | yes" in card}
+    return {name for name in NAMES if f"peer {swarm.peer_id(name)[:8]}" in card}
 
 
-def test_average_is_exported_by_join_link_and_from_a_running_or_stopped_home(
+def test_the_model_is_exported_by_join_link_and_from_a_running_or_stopped_home(
     swarm: ProcessSwarm,
 ) -> None:
     # With an endless first round and a negligible learning rate, every peer keeps the initial weights.
@@ -46,7 +46,7 @@ def test_average_is_exported_by_join_link_and_from_a_running_or_stopped_home(
 
     swarm.until(lambda: all(others(name) == 2 and swarm.events(name, "start") for name in NAMES))
     done = run_peer("export", swarm.folder / "first", swarm.events("ann", "start")[0]["link"])
-    assert averaged(swarm, "first") == set(NAMES), done.stderr
+    assert len(donors(swarm, "first")) == 1, done.stderr
     assert "run swarm at round 0" in done.stdout and "warning: this model is untrained" in done.stderr
     weights = AutoModelForCausalLM.from_pretrained(swarm.folder / "first").state_dict()
     initial = causal_lm.trained_parameters(causal_lm.build_model(run.config, run.seed))
@@ -54,12 +54,12 @@ def test_average_is_exported_by_join_link_and_from_a_running_or_stopped_home(
 
     swarm.kill("cat")  # its record stays for a while
     home = ("--home", swarm.folder / "ann")
-    done = run_peer("export", swarm.folder / "second", "--swarm", "3", *home)
-    assert averaged(swarm, "second") == {"ann", "ben"}, done.stderr
+    done = run_peer("export", swarm.folder / "second", "--swarm", *home)
+    assert donors(swarm, "second") in ({"ann"}, {"ben"}), done.stderr
 
     swarm.stop("ann")
-    run_peer("export", swarm.folder / "third", "--swarm", "1", *home)
-    assert averaged(swarm, "third") == {"ben"}
+    run_peer("export", swarm.folder / "third", "--swarm", *home)
+    assert donors(swarm, "third") == {"ben"}
 
 
 LIAR = """
@@ -95,8 +95,8 @@ def test_noise_from_the_peer_with_the_highest_work_weight_is_not_exported(swarm:
 
     swarm.until(lambda: len(work_weights()) == 2 and max(work_weights()) == 1e15 and swarm.events("ben", "start"))
     done = run_peer("export", swarm.folder / "out", swarm.events("ben", "start")[0]["link"])
-    assert averaged(swarm, "out") == {"ann", "ben"} and "warning" not in done.stderr, done.stderr
-    assert f"`{swarm.peer_id('cat')}` | no" in (swarm.folder / "out" / "README.md").read_text()
+    assert donors(swarm, "out") in ({"ann"}, {"ben"}) and "warning" not in done.stderr, done.stderr
+    assert "the model on which the peers ended" in done.stdout
     weights = AutoModelForCausalLM.from_pretrained(swarm.folder / "out").state_dict()
     saved = checkpoint.load(swarm.folder / "ann", run.run_id)
     assert saved is not None
@@ -116,7 +116,7 @@ def test_the_join_link_fetches_the_model(swarm: ProcessSwarm, is_invitation_only
         link = run_peer("run", "invite", "Ben", "--home", home.path).stdout.split()[-1]
         swarm.start("ben", "join", link, "--device", "cpu", "--home", swarm.folder / "ben")
         swarm.until(lambda: swarm.events("ben", "start"))
-    run_peer("export", swarm.folder / "out", link, "--swarm", "1")
+    run_peer("export", swarm.folder / "out", link)
     assert not Manifest.load(swarm.folder / "out" / "run.toml").secret
     weights = AutoModelForCausalLM.from_pretrained(swarm.folder / "out").state_dict()
     initial = causal_lm.trained_parameters(causal_lm.build_model(run.config, run.seed))
@@ -133,7 +133,7 @@ def test_export_interrupted_during_discovery_leaves_nothing_behind(
     home.create()
     swarm.manifest.store(home)
     where = ("--home", home.path, "--bootstrap", swarm.bootstrap)
-    swarm.start("export", "export", swarm.folder / "out", "--swarm", "2", *where)
+    swarm.start("export", "export", swarm.folder / "out", "--swarm", *where)
     swarm.until(lambda: any(temporary.glob("peer*/port")))
     swarm.stop("export", signal.SIGTERM, status=130)
     assert not list(temporary.glob("peer*"))

@@ -137,6 +137,6 @@ async def test_the_plan_the_doctor_and_the_export_state_the_need(
     assert [each.level for each in findings if each.check == "disk"] == ["warning"]
 
     set_memory(monkeypatch, 0.5e9, 0.5e9)
-    arguments = [str(tmp_path / "out"), "--home", str(tmp_path / "ann"), "--swarm", "3"]
+    arguments = [str(tmp_path / "out"), "--home", str(tmp_path / "ann"), "--swarm"]
     with pytest.raises(ConfigError, match=r"exporting .* of RAM"):
         CliRunner().invoke(export.command, arguments, catch_exceptions=False)
