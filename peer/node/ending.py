@@ -206,7 +206,6 @@ class Ending:
     async def _average(self) -> None:
         """Let the averager work until the peers agree or the deadline has passed, and then make the weights final."""
         replica = self._replica
-        validator = self._validator
         revision = replica.status.revision
 
         def is_current() -> bool:
@@ -215,18 +214,14 @@ class Ending:
 
         def finalize(cancelled: Callable[[], bool]) -> None:
             if is_current() and replica.check_finite():
-                if before is not None:
-                    validator.restore_if_better(before, cancelled)
                 replica.finalize()
 
         await self._members.refresh(voters=True)
         if await self._members.refresh_amendment():  # This also tells the others of this peer's amendment.
             return
         self._checked = None
-        before = None
         if self._find_online():
             self._announce()
-            before = await replica.queue.run(validator.remember_model)
         elif not has_agreed(self._quorum, replica.summary, replica.status.origin):
             waiting_s = ABSENCE_S if self._absence_s else self._patience_s
             logger.info("the other peers are offline; waiting up to %s for them", duration(waiting_s))
