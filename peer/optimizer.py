@@ -30,7 +30,7 @@ from peer.replica.replica import Offload
 from peer.replica.state import Tensors, all_finite, copy_tensors, state_of
 from peer.replica.validator import EvalFn, ModelObserver
 from peer.run.definition import OuterConfig
-from peer.swarm import AsyncSwarm, Swarm, abort, finish
+from peer.swarm import AsyncSwarm, Swarm, abort, end_run, finish
 from peer.system import runtime
 from peer.system.profiling import profiled
 
@@ -48,11 +48,11 @@ class Optimizer(torch.optim.Optimizer):
 
     The constructor blocks until the initial state has been loaded from a local checkpoint or downloaded from another
     peer. The first peer of a new run keeps its current weights. After construction, the model is modified only during
-    calls to `step`, `poll` and `finish`, and when the swarm is closed.
+    calls to `step`, `poll`, `end_run` and `finish`, and when the swarm is closed.
 
     The ranks of a torch.distributed job form one peer. The model must then be trained with DDP or FSDP2, and all ranks
-    must create the optimizer and call `step`, `poll`, `register_state` and `finish` in the same order. Their work is
-    summed, and their losses, including those of `eval_fn`, are averaged.
+    must create the optimizer and call `step`, `poll`, `register_state`, `end_run` and `finish` in the same order.
+    Their work is summed, and their losses, including those of `eval_fn`, are averaged.
 
     Args:
         swarm: A swarm that is not yet attached to an optimizer. It is opened if necessary.
@@ -198,6 +198,20 @@ class Optimizer(torch.optim.Optimizer):
         """
         self._averaged_buffers.reattach()
         self._stepper.poll()
+        self._notice_end()
+
+    def end_run(self) -> None:
+        """End the run before its planned end, for example because the validation loss has stopped improving.
+
+        On the organizer's peer, this method ends the run for all peers with the current round, as
+        ``peer run amend --finish-in 1`` does. On any other peer, it ends only this peer's loop and logs a warning. In
+        both cases, it blocks during the final averaging, and `finished` is True afterward. Call `finish` as usual.
+
+        Raises:
+            PeerError: If the peer has failed, or if the amendment cannot be saved.
+        """
+        self._averaged_buffers.reattach()
+        end_run(self._swarm)
         self._notice_end()
 
     def finish(self) -> bool:

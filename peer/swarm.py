@@ -500,6 +500,11 @@ def finish(swarm: Swarm) -> bool:
     return swarm.is_one_model
 
 
+def end_run(swarm: Swarm) -> None:
+    """See `Optimizer.end_run`."""
+    swarm._lead("end_run()", lambda: swarm.node.end_run())
+
+
 def abort(swarm: Swarm, error: BaseException) -> None:
     """Close the swarm after an error, unless a ``with`` block is going to."""
     if not swarm._is_scoped:

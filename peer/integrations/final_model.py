@@ -18,9 +18,15 @@ class FinalModel:
         self._roles = roles
         self._hash: str | None = None
 
-    def finish(self) -> None:
-        """Call `Optimizer.finish`, and remember the resulting weights. Repeated calls have no effect."""
+    def finish(self, ends_run: bool = False) -> None:
+        """Call `Optimizer.finish`, and remember the resulting weights. Repeated calls have no effect.
+
+        Args:
+            ends_run: Whether to call `Optimizer.end_run` first.
+        """
         if self._hash is None:
+            if ends_run:
+                self._opt.end_run()
             self._opt.finish()
             self._hash = self._hash_weights()
 

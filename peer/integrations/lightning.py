@@ -131,7 +131,8 @@ class _Hooks:
             trainer.should_stop = True
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
-        self._final.finish()  # Lightning moves the model to the CPU before `on_fit_end`.
+        # Lightning moves the model to the CPU before `on_fit_end`.
+        self._final.finish(ends_run=not self._opt.finished and _has_stopped_early(trainer))
 
     def on_fit_end(self, trainer: Any, module: Any) -> None:
         self._changes.close()
@@ -141,6 +142,15 @@ class _Hooks:
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
         self._changes.close()
         abort(self._swarm, exception)
+
+
+def _has_stopped_early(trainer: Any) -> bool:
+    """Return whether early stopping has ended the loop. A time limit or a diverged metric must not end the run."""
+    has_stopped = any(
+        each.wait_count >= max(1, each.patience) or "STOPPING_THRESHOLD" in str(getattr(each, "stopping_reason", ""))
+        for each in trainer.early_stopping_callbacks
+    )
+    return bool(trainer.strategy.reduce_boolean_decision(has_stopped, all=False))
 
 
 def _count_scheduler_steps(trainer: Any, config: Any) -> float:

@@ -6,10 +6,11 @@ import logging
 import math
 from collections.abc import Callable
 from copy import deepcopy
+from functools import partial
 from typing import Any
 
 from torch import Tensor
-from transformers import ProgressCallback, TrainerCallback, set_seed
+from transformers import EarlyStoppingCallback, ProgressCallback, TrainerCallback, set_seed
 from transformers.trainer_utils import has_length
 
 from peer.errors import ConfigError
@@ -85,7 +86,6 @@ def _check_supported(trainer: Any) -> None:
         "a Trainer can use only data parallelism; remove parallelism_config": (
             parallelism is not None and parallelism.non_data_parallel_size > 1
         ),
-        "load_best_model_at_end would leave each peer with a different model; disable it": args.load_best_model_at_end,
         "auto_find_batch_size restarts the optimizer; disable it and set the batch size": args.auto_find_batch_size,
         "model_init replaces the model when training begins; pass model= instead": trainer.model_init is not None,
     }
@@ -127,6 +127,7 @@ def _prepare(trainer: Any, swarm: Swarm, options: Options, changes: Changes) -> 
     if args.save_total_limit is None and args.save_strategy != "no":
         changes.set(args, "save_total_limit", SAVE_TOTAL_LIMIT)
         logger.info("the trainer keeps its last %d checkpoints; set save_total_limit to keep more", SAVE_TOTAL_LIMIT)
+    changes.set(trainer, "_load_best_model", partial(_report_best_checkpoint, trainer))
     changes.set(trainer, "training_step", _record_steps(trainer, opt, swarm.run.unit, options.work_fn))
     # The default callback must see the last step, so that it evaluates and saves the final model.
     final = FinalModel(opt, trainer.model, options.buffers)
@@ -135,6 +136,14 @@ def _prepare(trainer: Any, swarm: Swarm, options: Options, changes: Changes) -> 
     changes.set(args, "max_steps", UNLIMITED_STEPS)
     logger.info("training until the run ends; the schedule of %d steps is stretched over the run", total_steps)
     return final
+
+
+def _report_best_checkpoint(trainer: Any) -> None:
+    """Stand in for loading the best checkpoint, which would leave each peer with a different model."""
+    logger.warning(
+        "load_best_model_at_end does not replace the swarm's final model; this peer's best checkpoint is in '%s'",
+        trainer.state.best_model_checkpoint,
+    )
 
 
 def _count_steps(trainer: Any) -> int:
@@ -225,9 +234,15 @@ class _FollowRun(TrainerCallback):  # type: ignore[misc]
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if control.should_training_stop:
-            self._final.finish()
+            self._final.finish(self._has_stopped_early)
             state.max_steps = UNLIMITED_STEPS  # The trainer computes its throughput from the planned steps.
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         state.max_steps = state.global_step
-        self._final.finish()
+        self._final.finish(self._has_stopped_early)
+
+    @property
+    def _has_stopped_early(self) -> bool:
+        """Whether early stopping has ended the loop. Other reasons, such as a preemption, must not end the run."""
+        stoppers = [each for each in self._callbacks if isinstance(each, EarlyStoppingCallback)]
+        return any(each.early_stopping_patience_counter >= max(1, each.early_stopping_patience) for each in stoppers)

@@ -58,7 +58,7 @@ from peer.run.access import AccessList
 from peer.run.amendment import MAX_ROUNDS, Amendment
 from peer.run.amendment_store import AmendmentStore
 from peer.run.definition import Run
-from peer.run.organizer import correct_start, is_organizer
+from peer.run.organizer import correct_start, is_organizer, sign_end
 from peer.statesync.run_config import MAX_POLL_S, QUIET_ATTEMPTS
 from peer.system import runtime
 from peer.system.cpu import release_freed_memory
@@ -603,6 +603,31 @@ class Node:
             self.components.replica.end_loop()
             self.wait_for_turn()
 
+    def end_run(self) -> None:
+        """End the run for all peers if this is the organizer's peer, and then `finish`."""
+        if self.has_left:
+            return
+        self._check_thread()
+        if is_organizer(self.home, self.run):
+            self.ask_members(self._sign_end)
+            self._parts.replica.queue.serve()
+        else:
+            logger.warning(
+                "only the organizer's script can end the run for all, so this peer ends only its own loop; it follows "
+                "the other peers until they have finished"
+            )
+        self.finish()
+
+    async def _sign_end(self, members: MemberList) -> None:
+        replica = self._parts.replica
+        status = replica.status
+        is_confirmed = await members.amendments.synchronize(members.network)
+        await asyncio.to_thread(sign_end, self.home, self.run, status.round, status.tokens, is_confirmed)
+        await members.refresh_amendment()
+        self._apply_amendment()
+        replica.queue.send("end", partial(replica.follow_round, status.round + 1))  # It skips the rest of the round.
+        logger.info("the script has ended the run for all peers; to continue it, run: peer run amend --rounds N")
+
     def stop(self) -> None:
         """Ask the peer to leave the swarm. This method can be called from any thread."""
         self._call_soon(self.stopping.set)
@@ -820,6 +845,11 @@ class Node:
             logger.warning(
                 "no other peers are online for this run, so training starts at round 0. If the run has already been "
                 "trained, this peer will load the existing model when another peer reconnects."
+            )
+        if not self.run.organizer:
+            logger.info(
+                "this run has no organizer, so nobody can block a member or roll back what it does on purpose; train "
+                "only with people whom you trust"
             )
         replica = self._parts.replica
         self._start = Start(

@@ -238,6 +238,28 @@ def correct_start(home: Home, run: Run, start_s: float) -> None:
         sign_and_save(store, replace(draft, start_s=start_s), key)
 
 
+def sign_end(home: Home, run: Run, round: int, tokens: int, confirmed: bool) -> None:
+    """Sign an amendment that ends the run with the round in progress, unless the run has ended already.
+
+    Args:
+        home: The organizer's home.
+        run: The run to end.
+        round: Number of completed rounds.
+        tokens: The work in the model.
+        confirmed: See `draft_amendment`.
+
+    Raises:
+        ConfigError: If `home` lacks the organizer's key or the amendment, or if the amendment cannot be saved.
+    """
+    key = organizer_key(home, run)
+    with amendment_lock(home):
+        store = AmendmentStore(run, home.amendment(run.run_id))
+        if not run.has_ended(store.current, round, tokens):
+            draft = draft_amendment(run, store.current, confirmed, start_over=False)
+            decay = Decay(round, round + 1, run.lr_factor(draft, round, tokens))
+            sign_and_save(store, replace(draft, decay=decay), key)
+
+
 def with_blocked(access: AccessList, peers: Collection[str], is_blocked: bool) -> AccessList:
     """Return a copy of the access list in which the given peers are blocked or unblocked.
 

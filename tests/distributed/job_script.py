@@ -136,6 +136,8 @@ while not opt.finished:
     time.sleep(0.05 * args.timed)
     if batches.state["step"] == 12 and args.event == "close":
         swarm.close()
+    if batches.state["step"] == 12 and args.event == "end_run":
+        opt.end_run()
     if batches.state["step"] == 12 and rank == size - 1:
         match args.event:
             case "raise":

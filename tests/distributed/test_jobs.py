@@ -61,6 +61,13 @@ def test_a_lone_job_equals_a_plain_peer_across_a_restart(processes: Processes) -
     assert all(rerun.log(rank).count(f"one model: True, after batch {steps}") == 2 for rank in range(2))
 
 
+def test_a_job_ends_the_run_for_good(processes: Processes) -> None:
+    for arguments in (["--event", "end_run"], []):
+        (job := start(processes, "ddp", *arguments)).succeed()
+        assert all("one model: True, after batch 12" in job.log(rank) for rank in range(2))
+    assert saved_state(processes, "ddp").step == 12 and final_model(processes, "ddp").isfinite().all()
+
+
 def test_lordo_trains_with_ddp_as_in_a_plain_peer_and_refuses_shards(processes: Processes) -> None:
     for shape in ("plain", "ddp"):
         start(processes, shape, "--lordo").succeed()

@@ -220,10 +220,30 @@ def test_a_connected_trainer_does_not_fill_the_disk(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_setting_that_would_give_each_peer_its_own_model_is_refused(tmp_path: Path) -> None:
-    trainer = make_trainer(tmp_path, load_best_model_at_end=True, eval_strategy="steps", eval_steps=500)
-    with pytest.raises(peer.PeerError, match="load_best_model_at_end"):
-        peer.integrations.connect(trainer, make_swarm(tmp_path / "home", []))
+def test_transformers_early_stopping_ends_the_run_and_keeps_the_best_checkpoint(tmp_path: Path) -> None:
+    from transformers import EarlyStoppingCallback
+
+    settings = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
+    trainer = make_trainer(tmp_path, eval_strategy="steps", eval_steps=1, save_steps=1, **settings)
+    trainer.add_callback(EarlyStoppingCallback(2))
+    swarm = peer.integrations.connect(trainer, make_swarm(tmp_path / "home", []))
+    assert trainer.train().global_step == 3 and swarm.is_one_model and swarm.has_run_ended
+    assert (Path(trainer.state.best_model_checkpoint) / "model.safetensors").exists()
+    loaded = checkpoint.load(tmp_path / "home", swarm.run.run_id)
+    assert loaded
+    assert_close(dict(trainer.model.named_parameters()), loaded.state.weights)
+
+
+@pytest.mark.slow
+def test_lightning_ends_the_run_by_early_stopping_but_not_by_a_time_limit(tmp_path: Path) -> None:
+    from lightning.pytorch.callbacks import EarlyStopping
+
+    stopper = EarlyStopping("val_loss", min_delta=100.0, patience=1)
+    fit("lightning.pytorch", swarm := make_swarm(tmp_path / "early", []), callbacks=[stopper])
+    assert swarm.is_one_model and swarm.has_run_ended and swarm.end and swarm.end.round < RUN.rounds
+    stopper = EarlyStopping("val_loss")
+    fit("lightning.pytorch", swarm := make_swarm(tmp_path / "timed", []), callbacks=[stopper], max_time={"seconds": 0})
+    assert not swarm.has_run_ended
 
 
 @pytest.mark.slow
