@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from peer.errors import ConfigError, Unreachable
-from peer.lm.export.loading import load_weights
+from peer.lm.export.loading import checkpoint_weights, load_weights
 from peer.lm.export.model_card import Layout, model_card
 from peer.lm.export.model_source import ModelSource, Standing
 from peer.lm.export.swarm_weights import WeightsFetcher, export_layout
@@ -30,7 +30,9 @@ from peer.run.access import AccessList
 from peer.run.amendment import Amendment, Rollback
 from peer.statesync.transfer import SLOW_TIMEOUT_S
 from peer.system import runtime
+from peer.system.home import Home
 from tests.statesync.fake_donor import RUN, FakeDonor, Fault, die_after, initial_weights, stall, start_client
+from tests.support.memory_swarm import MemorySwarm, tiny_run
 from tests.support.messages import collect_messages
 
 pytestmark = pytest.mark.virtual
@@ -310,3 +312,16 @@ async def test_a_slow_peer_is_awaited_if_it_is_the_only_one_but_not_forever() ->
     with pytest.raises(Unreachable, match="too slowly"):
         await fetch(hub)
     assert any("skipping peer ann" in message for message in messages)
+
+
+# ---------------------------------------------------------------- from a home
+
+
+async def test_the_checkpoint_of_a_peer_that_ended_unconfirmed_has_a_warning(tmp_path: Path) -> None:
+    run = tiny_run(rounds=3)
+    swarm = MemorySwarm(tmp_path, replace(run, exchange=replace(run.exchange, per_round=0)))
+    for name in ("ann", "ben"):
+        swarm.join(name)
+    assert (await swarm.end())["ann"].verdict == "unconfirmed"
+    found = checkpoint_weights(Home(tmp_path / "ann"), Manifest.load(Home(tmp_path / "ann").manifest))
+    assert any("unconfirmed" in each for each in found.warnings)
