@@ -96,9 +96,6 @@ DERIVED = {
     "version": ["Record.protocol", "Record.release"],
     "validation": ["Summary.loss", "Summary.loss_round", "Summary.dataset"],
     "weights": ["Summary.untrained"],
-    "is_done": ["Summary.done"],
-    "has_succeeded": ["Summary.succeeded"],
-    "is_final": ["Summary.final"],
 }
 """The sources of those attributes of the record classes that are not named after a field of the protocol."""
 

@@ -47,6 +47,7 @@ class Exchange:
         divergence: The divergence that the delta shows. It is None if the delta is unknown, invalid, or has no
             parameters.
         divergences: The same for each parameter, extrapolated as if the whole model diverged like it.
+        work: The amount by which the exchange raises this peer's count. Set when the exchange ends.
         bytes: Number of bytes sent and received. Set when the exchange ends.
     """
 
@@ -79,6 +80,7 @@ class Exchange:
     divergence: float | None = None
     divergences: dict[str, float] = field(default_factory=dict)
     bytes: tuple[int, int] = (0, 0)
+    work: int = 0
 
     @property
     def applied(self) -> bool:
@@ -192,4 +194,5 @@ class Exchange:
             is_relayed=self.is_relayed,
             projections=len(self.projections),
             is_local=self.is_local,
+            work=self.work,
         )

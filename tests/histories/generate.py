@@ -61,6 +61,7 @@ class PeerPlan:
         uses_link: Whether the peer joins with the organizer's link, and so waits for the swarm.
         batch: The work in one step.
         eval_s: Duration of an evaluation.
+        ends_run: Whether the script calls `Optimizer.end_run` after `max_steps`, as it does for early stopping.
         burst: Number of steps of which the last takes most of the time, as in reinforcement learning.
     """
 
@@ -76,6 +77,7 @@ class PeerPlan:
     uses_link: bool = False
     batch: int = 1
     eval_s: float = 0.0
+    ends_run: bool = False
     burst: int = 1
 
     def duration_s(self, step: int) -> float:
@@ -175,12 +177,16 @@ def _vary_hardware(rng: random.Random, plan: Plan) -> Plan:
 
 
 def _vary_scripts(rng: random.Random, plan: Plan) -> Plan:
-    """Add large buffers, steps of uneven length, and a friend with other data."""
+    """Add large buffers, steps of uneven length, a friend with other data, and early stopping."""
     peers = tuple(replace(each, burst=rng.choice((3, 4))) if rng.random() < 0.15 else each for each in plan.peers)
     is_mixed = plan.run.exchange.non_iid and rng.random() < 0.5
     task = replace(plan.task, variance=rng.choice((0.0, 0.0, 0.0, 1e4)))
     if is_mixed:
         task = replace(task, heterogeneity=0.1, friend=rng.randrange(len(peers)))
+    if plan.is_honest and rng.random() < 0.15:
+        index = rng.choice((0, rng.randrange(len(peers))))
+        steps = rng.randint(1, max(1, int(plan.round_s * plan.run.rounds / peers[index].step_s)))
+        peers = (*peers[:index], replace(peers[index], max_steps=steps, ends_run=True), *peers[index + 1 :])
     return replace(plan, peers=peers, task=task)
 
 

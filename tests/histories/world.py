@@ -117,7 +117,7 @@ class World:
         self.history.exports.append(ExportResult(donor.life, began_s, self.history.now_s, held, {**held, **downloaded}))
 
     async def export_swarm(self) -> None:
-        """Export the model on which a sample of the peers agrees."""
+        """Export the run's model from its peers."""
 
         def copy_models() -> list[Model]:
             return [each.process.copy_model() for each in self.machines if each.process is not None]
@@ -137,7 +137,7 @@ class World:
         finally:
             await network.close()
         self.history.note("exporter", "message", f"{found}: {found.warnings}")
-        if not found.warnings:
+        if found.round:
             exported = {name: each.clone() for name, each in found.weights.items()}
             self.history.swarm_exports.append(SwarmExport(began_s, self.history.now_s, held + copy_models(), exported))
 
@@ -437,6 +437,8 @@ class Process(_SkewedProcess):
                 self._record_count()
             if opt.finished or step == script.max_steps:
                 self.life.has_ended_early = not opt.finished
+                if script.ends_run:
+                    opt.end_run()
                 break
             loss = plan.task.backward(self.model, self.machine.index, generator, size)
             runtime.sleep(script.duration_s(step))
@@ -477,11 +479,19 @@ class Process(_SkewedProcess):
             self.history.note(self.life.name, "event", record)
             if record["event"] in ("round", "state-decision", "stop"):
                 self._record_count()
+            if record["event"] == "amendment" and self.life.has_ended_early and self.machine.index == 0:
+                self._record_amendment()
             if record["event"] == "activity":
                 self.machine.world.changed.set()
             elif record["event"] == "state-decision" and record["replaced"]:
                 self.life.adopted.append((self.history.now_s, record["source"], self._measure_progress()))
                 self._look_for_copy()
+
+    def _record_amendment(self) -> None:
+        """Record an amendment that the script itself has signed."""
+        amendment = self.swarm.node.members.amendment
+        if all(each.version < amendment.version for _, each in self.history.amendments):
+            self.history.amendments.append((self.history.now_s, amendment))
 
     def _look_for_copy(self) -> None:
         """Record whether the model that has just been replaced is on the disk."""
