@@ -172,7 +172,7 @@ class WeightsFetcher:
             self._broken += 1
             if standing is Standing.FINAL:  # The other holders have the same weights.
                 raise self._explain_failure()
-            raise ProtocolError("worse", f"its weights have a validation loss of {measurement}")
+            raise ProtocolError("diverged", f"its weights have a validation loss of {measurement}")
         credits = count_credits(self._members.amendment.access, state.counter.work_of)
         return ModelSource(state.model_tensors, state.round, origin, measurement, credits=credits, standing=standing)
 
