@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from ipaddress import ip_address, ip_network
+from enum import IntEnum
+from ipaddress import IPv6Address, ip_address, ip_network
 
 import base58
 
@@ -23,11 +24,13 @@ EXAMPLE_BOOTSTRAP = "/ip4/203.0.113.5/tcp/7700/p2p/12D3KooW…"
 EXAMPLE_ANNOUNCE = "203.0.113.5, peer.example.org:7700 or [2001:db8::5]:7700"
 
 LOOPBACK = "127.0.0.1"
-_LOCAL_NETWORKS = [
+_MACHINE_NETWORKS = [ip_network(text) for text in ("0.0.0.0/8", "127.0.0.0/8", "::/127")]
+_METADATA_SERVICES = [ip_address(text) for text in ("169.254.169.254", "fd00:ec2::254")]
+_PRIVATE_NETWORKS = [
     ip_network(text)
     for text in (
-        *("0.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "169.254.0.0/16"),
-        *("127.0.0.0/8", "::/127", "::ffff:0:0/96", "fc00::/7", "fe80::/10"),
+        *("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "169.254.0.0/16"),
+        *("fc00::/7", "fe80::/10", "fec0::/10"),
     )
 ]
 MAX_PORT = 65535
@@ -41,6 +44,14 @@ _PUBLIC_KEY = re.compile("[0-9a-f]{64}")
 _KEY = re.compile(rf"12D3KooW{_BASE58}{{44}}")
 KEY_PREFIX = bytes.fromhex("002408011220")
 """What precedes an Ed25519 public key in a multiaddr: the headers of an identity multihash and of a libp2p key."""
+
+
+class Zone(IntEnum):
+    """From where an IP address can be reached, from the most private to the most public."""
+
+    MACHINE = 0
+    PRIVATE = 1
+    PUBLIC = 2
 
 
 class InvalidAddress(Unreachable, ValueError):
@@ -167,6 +178,12 @@ def with_key(public_key: bytes, location: str) -> str:
     return f"{public_key.hex()}@{location}"
 
 
+def with_host(address: str, host: str) -> str:
+    """Return "KEY@host:port" with another host."""
+    public_key, _, port = parse_peer(address)
+    return with_key(public_key, format_address(host, port))
+
+
 def location_of(address: str) -> str:
     """Return the "host:port" part of a peer's address."""
     return address.rpartition("@")[2]
@@ -219,25 +236,21 @@ def is_loopback(host: str) -> bool:
     return ip_address(host).is_loopback if ip_version(host) is not None else host.rstrip(".").lower() == "localhost"
 
 
-def is_own_machine(host: str) -> bool:
-    """Return whether a host is a loopback address or an unspecified address such as 0.0.0.0."""
-    return is_loopback(host) or (ip_version(host) is not None and ip_address(host).is_unspecified)
+def zone_of(host: str) -> Zone:
+    """Return the zone of an IP address. A host name counts as public, so resolve it before relying on the result."""
+    if ip_version(host) is None:
+        return Zone.PUBLIC
+    address = ip_address(host)
+    if isinstance(address, IPv6Address):
+        address = address.ipv4_mapped or address
+    if address in _METADATA_SERVICES or any(address in network for network in _MACHINE_NETWORKS):
+        return Zone.MACHINE
+    return Zone.PRIVATE if any(address in network for network in _PRIVATE_NETWORKS) else Zone.PUBLIC
 
 
 def is_routable(host: str) -> bool:
     """Return whether a host is publicly routable. Host names are assumed to be routable."""
-    return ip_version(host) is None or not any(ip_address(host) in network for network in _LOCAL_NETWORKS)
-
-
-def may_point_to(source: str, host: str) -> bool:
-    """Return whether this peer may dial `host` if it has learned that address from a node at the host `source`.
-
-    `host` must not be more private than `source`. Otherwise, a remote node could make this peer connect to services on
-    its own machine or local network.
-    """
-    if is_own_machine(source):
-        return True
-    return not is_own_machine(host) and (is_routable(host) or not is_routable(source))
+    return zone_of(host) is Zone.PUBLIC
 
 
 def _split(text: str) -> tuple[str | None, str | None]:

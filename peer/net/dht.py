@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import DecodeError
 
 from peer.errors import ConfigError, ProtocolError, Unreachable
-from peer.net.addresses import Multiaddr, format_key, location_of, parse_address, parse_multiaddr, with_key
+from peer.net.addresses import Multiaddr, Zone, format_key, location_of, parse_address, parse_multiaddr, with_key
 from peer.net.base import LONGEST_LIFE_S, BootstrapFailure, Claims, Member, cancel_tasks, find_responsive
 from peer.net.dht_keys import SwarmSize, key_of
 from peer.net.dht_time import TOLERANCE_S, DhtClock
@@ -347,7 +347,7 @@ class Dht:
         others = [each for each in dict.fromkeys([*self._configured, *self._auxiliaries]) if each.key != self._own_key]
         return [each for each in others if each.key not in self._dismissed] or others
 
-    async def open_pipe(self, public_key: bytes, is_last_hop: bool) -> Pipe:
+    async def open_pipe(self, public_key: bytes, caller: Zone, is_last_hop: bool) -> Pipe:
         """Find a node by its key, and return a pipe to its server. See `Dialer.open_pipe`.
 
         Raises:
@@ -357,7 +357,8 @@ class Dht:
             if not self._transport.addresses_of(public_key):
                 await node.find_neighbors(RPC_TIMEOUT_S, public_key)
             if await node.ping(format_key(public_key)) and (connection := self._transport.connection_to(public_key)):
-                return await self._transport.dialer.open_pipe(connection, is_last_hop)
+                addresses = self._transport.addresses_of(public_key)
+                return await self._transport.dialer.open_pipe(connection, addresses, caller, is_last_hop)
         raise Unreachable("no such node is known")
 
     async def set_server(self, is_server: bool) -> None:
@@ -396,9 +397,10 @@ class Dht:
         read_keys = functools.partial(self._read, run_id)
         found = await look_up(read_keys, self._sizes[run_id], self._random, self.now, everyone, including)
         # Remember some of the DHT nodes that the records name, so that `_watch` can contact them. Lookups alone would
-        # not find a node in another partition, nor one with a private address, because such an address is ignored if it
-        # comes from a public node.
+        # not find a node in another partition.
+        guard = self._transport.dialer.guard
         nodes = [record.node for record in found if record.is_dialed and record.node]
+        nodes = [each for each in nodes if guard.permits(parse_multiaddr(each).peer, guard.swarm_zone)]
         nodes = self._random.sample(nodes, min(MAX_KNOWN // 4, len(nodes)))
         self._nodes_from_records = list(dict.fromkeys([*nodes, *self._nodes_from_records]))[: MAX_KNOWN // 2]
         return found

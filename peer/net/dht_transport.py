@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -20,12 +19,12 @@ import grpc.aio
 from cachetools import LRUCache
 
 from peer.errors import Unreachable, printable
-from peer.net.addresses import may_point_to, parse_address, parse_peer
+from peer.net.address_guard import select_addresses
+from peer.net.addresses import Zone, ip_version, parse_peer, with_host, zone_of
 from peer.net.base import DIAL_S, cancel_tasks
 from peer.net.dialer import Connection, Dialer
-from peer.net.grpc_transport import REUSE_S, GrpcTransport, caller_key
+from peer.net.grpc_transport import REUSE_S, GrpcTransport, caller_key, seen_host
 from peer.net.pipes import PIPE_ERRORS
-from peer.net.relay import seen_address
 from peer.net.wire.peer_pb2 import DhtRequest, DhtResponse
 from peer.net.wire.peer_pb2_grpc import DhtStub
 
@@ -37,6 +36,15 @@ CALL_TIMEOUT_S = 10.0
 
 Callers usually stop waiting earlier. The connection is kept for longer, because a new handshake is expensive.
 """
+
+MAX_CONNECTING, MAX_DIALS = 256, 192
+"""Maximum number of nodes that are being connected to, and of concurrent attempts at their addresses.
+
+Strangers can cause such attempts, so these limits apply neither to streams nor to the bootstrap nodes.
+"""
+
+ZONE_KEY = "peerloom-zone"
+"""The gRPC metadata key under which requests and responses carry their sender's `AddressGuard.swarm_zone`."""
 
 MAX_CONNECTIONS = 64
 MAX_NODES = 4096
@@ -78,6 +86,8 @@ class DhtTransport:
         self.list_own_addresses: Callable[[], Sequence[str]] = tuple
         self.transferred_bytes = 0
         self._handshake = partial(client.connect, dscp=DSCP)
+        self._dials = asyncio.Semaphore(MAX_DIALS)
+        self._guard = dialer.guard
         # The addresses of each node, from the most to the least reliable: the one at which this node has last reached
         # it, those that it has claimed for itself, and those that were heard from other sources.
         self._reached = LRUCache[bytes, list[str]](MAX_NODES)
@@ -85,11 +95,13 @@ class DhtTransport:
         self._heard = LRUCache[bytes, list[str]](MAX_NODES)
         self._open: dict[bytes, _OpenConnection] = {}
         self._connecting: dict[bytes, asyncio.Task[_OpenConnection]] = {}
+        self._abandoned: dict[bytes, asyncio.Task[bytes]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
         self._is_closed = False
 
     def add_address(self, address: str) -> None:
-        """Remember a "KEY@host:port" address at which a node is said to be."""
+        """Remember a "KEY@host:port" address of a node. The caller must have checked it, unless it has a host name."""
+        self._guard.admit([address], Zone.MACHINE)
         public_key, *_ = parse_peer(address)
         if address not in (heard := self._heard.get(public_key, [])):
             self._heard[public_key] = [*heard, address][-MAX_ADDRESSES_PER_NODE:]
@@ -103,14 +115,23 @@ class DhtTransport:
         return self._open[public_key].connection if public_key in self._open else None
 
     async def call(self, public_key: bytes, method: str, payload: bytes) -> bytes:
-        """Call a node. If the caller is cancelled, a connection that is being opened is still kept for the next call.
+        """Call a node.
+
+        If the caller is cancelled, one call per node goes on, to open the connection or to find out that it is dead.
 
         Raises:
             Unreachable: If the node does not answer, or refuses the request.
         """
         if not self._is_closed:
             calling = self._start(self._call(public_key, method, payload))
-            await asyncio.wait({calling})
+            try:
+                await asyncio.wait({calling})
+            except asyncio.CancelledError:
+                if self._abandoned.setdefault(public_key, calling) is calling:
+                    calling.add_done_callback(lambda _: self._abandoned.pop(public_key))
+                else:
+                    calling.cancel()
+                raise
             if not calling.cancelled():
                 return bytes(calling.result())
         raise Unreachable("the network is closed")
@@ -129,25 +150,34 @@ class DhtTransport:
         if self.answer is None:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "this peer runs no DHT node")
         assert self.answer is not None
-        host, _ = parse_address(seen_address(context.peer()))
-        claimed = _select_plausible(request.addresses[:MAX_ADDRESSES_PER_NODE], host)
+        host = seen_host(context)
+        self._guard.observe(host, _reported_zone(context.invocation_metadata()))
+        context.set_trailing_metadata(self._metadata)
+        claimed = self._guard.admit(_list_claims(request.addresses, host), zone_of(host))
         if claimed or caller in self._claimed:
             self._claimed[caller] = [each for each in claimed if parse_peer(each)[0] == caller]
         try:
             payload, named = await self.answer(request.method, request.payload, caller)
         except Exception as error:  # noqa: BLE001  hivemind raises all kinds of errors for malformed requests
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error)[:200])
-        addresses = [address for each in named for address in self.addresses_of(each)[:MAX_ADDRESSES_PER_NODE]]
+        shown = [select_addresses(self.addresses_of(each), zone_of(host)) for each in named]
+        addresses = [address for each in shown for address in each[:MAX_ADDRESSES_PER_NODE]]
         response = DhtResponse(payload=payload, addresses=addresses[:MAX_NAMED_ADDRESSES])
         self.transferred_bytes += request.ByteSize() + response.ByteSize() + CALL_BYTES
         return response
+
+    @property
+    def _metadata(self) -> tuple[tuple[str, str]]:
+        return ((ZONE_KEY, self._guard.swarm_zone.name),)
 
     async def _call(self, public_key: bytes, method: str, payload: bytes) -> bytes:
         used = await self._reuse_or_connect(public_key)
         request = DhtRequest(method=method, payload=payload, addresses=self.list_own_addresses())
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):  # gRPC would derive its deadline from the system clock.
-                response: DhtResponse = await DhtStub(used.connection.channel).Call(request)
+                call = DhtStub(used.connection.channel).Call(request, metadata=self._metadata)
+                response: DhtResponse = await call
+                reported = _reported_zone(await call.trailing_metadata())
         except PIPE_ERRORS as error:
             if self._open.get(public_key) is used:
                 await self._disconnect(public_key)
@@ -157,9 +187,8 @@ class DhtTransport:
             raise Unreachable("the response is malformed")
         used.answered_s = time.time()
         self.transferred_bytes += request.ByteSize() + response.ByteSize() + CALL_BYTES
-        for address in _select_plausible(
-            response.addresses[:MAX_NAMED_ADDRESSES], parse_peer(used.connection.address)[1]
-        ):
+        self._guard.observe(used.connection.host, reported)
+        for address in select_addresses(response.addresses[:MAX_NAMED_ADDRESSES], used.connection.zone):
             self.add_address(address)
         return response.payload
 
@@ -169,15 +198,20 @@ class DhtTransport:
         if found and is_recent and found.connection.channel.get_state() is grpc.ChannelConnectivity.READY:
             return found
         if public_key not in self._connecting:
-            self._connecting[public_key] = self._start(self._connect(public_key))
-        return await self._connecting[public_key]
+            is_bootstrap = any(parse_peer(each)[0] == public_key for each in self.dialer.list_bootstraps())
+            if len(self._connecting) >= MAX_CONNECTING and not is_bootstrap:
+                raise Unreachable("too many nodes are being connected to")
+            self._connecting[public_key] = self._start(self._connect(public_key, is_bootstrap))
+        return await asyncio.shield(self._connecting[public_key])
 
-    async def _connect(self, public_key: bytes) -> _OpenConnection:
+    async def _connect(self, public_key: bytes, is_bootstrap: bool) -> _OpenConnection:
         try:
             await self._disconnect(public_key)
             if not (addresses := [*self.addresses_of(public_key), *self._heard.get(public_key, [])]):
                 raise Unreachable("the node's address is unknown")
-            connection = await self.dialer.connect(addresses, DIAL_S, handshake=self._handshake)
+            handshake = partial(self._handshake, slots=None if is_bootstrap else self._dials)
+            # A host name may have come from anybody, because nodes pass names on without resolving them.
+            connection = await self.dialer.connect(addresses, DIAL_S, handshake=handshake, source=Zone.PUBLIC)
         finally:
             del self._connecting[public_key]
         self.transferred_bytes += HANDSHAKE_BYTES
@@ -201,11 +235,18 @@ class DhtTransport:
         return task
 
 
-def _select_plausible(addresses: Iterable[str], source: str) -> list[str]:
-    """Return the well-formed addresses that a node at the host `source` may tell this one to dial."""
+def _list_claims(addresses: Sequence[str], host: str) -> list[str]:
+    """Return the addresses that a caller at the IP address `host` has given for itself.
+
+    The host name of a private caller cannot be dialed if it resolves to a private address, so `host` stands in for it.
+    """
     found = []
-    for address in addresses:
-        with suppress(Unreachable):
-            if may_point_to(source, parse_peer(address)[1]):
-                found.append(address)
+    for address in select_addresses(addresses[:MAX_ADDRESSES_PER_NODE], Zone.MACHINE):
+        if ip_version(parse_peer(address)[1]) is None and zone_of(host) < Zone.PUBLIC:
+            found.append(with_host(address, host))
+        found.append(address)
     return found
+
+
+def _reported_zone(metadata: Iterable[tuple[str, Any]]) -> Zone:
+    return Zone.__members__.get(dict(iter(metadata)).get(ZONE_KEY, ""), Zone.MACHINE)

@@ -8,14 +8,17 @@ A direct attempt has a head start. If it fails or stays unanswered, all detours 
 
 Streams, the DHT and the calls to relays all connect in this way, so one outbound port to one node is all that a peer
 needs. On every route, TLS runs from end to end.
+
+This is also the only place where addresses from other parties are resolved and checked (`peer.net.address_guard`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import urllib.request
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -23,7 +26,7 @@ from typing import Any
 from cachetools import LRUCache, TTLCache
 
 from peer.errors import Unreachable
-from peer.net.addresses import is_routable, location_of, parse_peer
+from peer.net.addresses import Zone, ip_version, is_routable, location_of, parse_peer, with_host, zone_of
 from peer.net.base import cancel_tasks
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.limits import REMEMBERED_PEERS
@@ -59,12 +62,16 @@ class Connection:
 
     Attributes:
         address: The "KEY@host:port" address that has been dialed.
+        zone: The zone of the other end. Behind a gateway, that is the most public zone of the swarm.
+        host: The IP address of the other end or of its gateway, or an empty string behind a proxy.
         is_forwarded: Whether the traffic passes through a gateway.
         port: The local port, if the connection is direct and other sockets can share that port, or else 0.
     """
 
     channel: Any
     address: str
+    zone: Zone
+    host: str = ""
     is_forwarded: bool = False
     port: int = 0
 
@@ -86,6 +93,7 @@ class Dialer:
         obstacles: For each address, the last known reason why it cannot be dialed. A timeout is not recorded, so that
             it does not overwrite a more specific reason.
         metadata: The gRPC metadata of a call to a relay.
+        guard: The transport's guard.
         ports: Lets gRPC connect through pipes.
     """
 
@@ -94,6 +102,7 @@ class Dialer:
         self.list_gateways: Callable[[], Sequence[str]] = tuple
         self.obstacles = LRUCache[str, Obstacle](REMEMBERED_PEERS)
         self.metadata = ((TICKET_KEY, ticket),)
+        self.guard = transport.guard
         self.ports = LoopbackPorts()
         self._transport = transport
         self._blocked: TTLCache[str, None] = TTLCache(REMEMBERED_PEERS, BLOCKED_S)
@@ -111,6 +120,7 @@ class Dialer:
         handshake: Handshake | None = None,
         shares_port: bool = False,
         may_forward: bool = True,
+        source: Zone | None = None,
     ) -> Connection:
         """Connect to a node.
 
@@ -120,6 +130,8 @@ class Dialer:
             handshake: Replaces the transport's `connect`.
             shares_port: Whether a direct connection has to come from a port from which a hole can be punched.
             may_forward: Whether to ask gateways.
+            source: The zone from which the addresses may have come, by default that of the swarm. It does not apply to
+                the addresses of bootstrap nodes, nor to those that the guard has admitted.
 
         Raises:
             Unreachable: If no route works. The message has the result of the direct attempt and a gateway's answer.
@@ -127,7 +139,7 @@ class Dialer:
         first = addresses[0]
         public_key, *_ = parse_peer(first)
         secure = partial(handshake or self._transport.connect, timeout_s=timeout_s)
-        dial = partial(self._connect_directly, secure=secure, shares_port=shares_port)
+        dial = partial(self._connect_directly, secure=secure, shares_port=shares_port, source=source)
         attempts = [direct := asyncio.create_task(dial(first))]
         forwards: list[asyncio.Task[Connection]] = []
         found: Connection | None = None
@@ -142,10 +154,7 @@ class Dialer:
                 attempts += [*map(asyncio.create_task, detours), *forwards]
                 found = await _first_connection(attempts, timeout_s - head_start_s)
         finally:
-            await cancel_tasks(attempts)
-            for surplus in _connections(attempts):
-                if surplus is not found:
-                    await surplus.channel.close()
+            await _discard(attempts, found)
         if found is None:
             errors = _errors([direct]) or [DialError(location_of(first), Obstacle.SILENCE)]
             raise Unreachable("; ".join(map(str, [*errors, *_errors(forwards)[:1]])))
@@ -155,66 +164,108 @@ class Dialer:
             self._blocked[first] = None
         return found
 
-    async def open_pipe(self, node: Connection, is_last_hop: bool) -> Pipe:
+    async def open_pipe(self, node: Connection, addresses: Sequence[str], caller: Zone, is_last_hop: bool) -> Pipe:
         """Return a pipe to the server of a connected node, so that this peer can act as a gateway to it.
 
         A node could point its host name at another machine after it has been connected. Its key is therefore verified
         again at the very IP address to which the pipe leads.
 
+        Args:
+            node: The connection to the node.
+            addresses: The node's other addresses.
+            caller: The zone of the caller. Neither the node nor a further gateway is dialed in a more private one.
+            is_last_hop: Whether this peer may not use a gateway itself.
+
         Raises:
-            Unreachable: If the node does not answer, or if this peer needs a gateway itself and is the last hop.
+            Unreachable: If the node does not answer, or if no route to it is allowed.
         """
-        public_key, host, port = parse_peer(node.address)
+        public_key, *_ = parse_peer(node.address)
         if node.is_forwarded:
             if is_last_hop or not (gateways := self._choose_gateways(public_key)):
                 raise Unreachable("the node is too many hops away")
-            return await self._request_forward(gateways[0], public_key, is_last_hop=True)
-        pipe = TcpPipe(*await open_streams(await open_socket(host, port)))
-        async with AsyncExitStack() as undo:
-            undo.callback(pipe.abort)
-            await (await self._transport.connect(f"{public_key.hex()}@{pipe.remote}", FORWARD_TIMEOUT_S)).close()
-            undo.pop_all()
-        return pipe
+            return await self._request_forward(gateways[0], public_key, is_last_hop=True, caller=caller)
+        for address in dict.fromkeys([node.address, *addresses]):
+            _, name, port = parse_peer(address)
+            with suppress(Unreachable):
+                if hosts := [each for each in await self.guard.resolve(name, port) if zone_of(each) >= caller]:
+                    host = node.host if node.host in hosts else hosts[0]
+                    verified = await self._transport.connect(with_host(address, host), FORWARD_TIMEOUT_S)
+                    await verified.close()
+                    return TcpPipe(*await open_streams(await open_socket(host, port)))
+        raise Unreachable("the node answers at no address that the caller may use")
 
     def _choose_gateways(self, public_key: bytes) -> list[str]:
         """Return the gateways that may lead to a node. A node that is a gateway itself needs none."""
         gateways = list(self.list_gateways())
         return [] if any(parse_peer(each)[0] == public_key for each in gateways) else gateways[:MAX_GATEWAYS]
 
-    async def _connect_directly(self, address: str, secure: Handshake, shares_port: bool) -> Connection:
-        public_key, host, port = parse_peer(address)
+    async def _connect_directly(
+        self, address: str, secure: Handshake, shares_port: bool, source: Zone | None
+    ) -> Connection:
+        attempts: list[asyncio.Task[Connection]] = []
+        found: Connection | None = None
         try:
-            if shares_port:
-                own = await open_socket(host, port)
-                own_port = own.getsockname()[1]
-                pipe = TcpPipe(*await open_streams(own))
-                found = Connection(await secure(self.ports.forward(public_key, pipe)), address, port=own_port)
-            else:
-                found = Connection(await secure(address), address)
+            hosts = await self._find_hosts(address, source)
+            dial = partial(self._connect_to_host, address, secure=secure, shares_port=shares_port)
+            attempts = [asyncio.create_task(dial(each)) for each in (hosts[:1] if shares_port else hosts)]
+            if (found := await _first_connection(attempts, math.inf)) is None:
+                raise next(iter(_errors(attempts)), DialError(location_of(address), Obstacle.SILENCE))
         except DialError as error:
             if error.obstacle is not Obstacle.SILENCE:
                 self.obstacles[address] = error.obstacle
             raise DialError(location_of(address), error.obstacle) from error
+        finally:
+            await _discard(attempts, found)
         self.obstacles.pop(address, None)
         return found
+
+    async def _find_hosts(self, address: str, source: Zone | None) -> list[str]:
+        """Return the IP addresses at which an address may be dialed, at most one per IP version."""
+        _, name, port = parse_peer(address)
+        is_configured = address in self.list_bootstraps()
+        hosts = await self.guard.resolve(name, port, is_configured)
+        zone = self.guard.swarm_zone if source is None else source
+        permitted: dict[int | None, str] = {}
+        for host in hosts:
+            if is_configured or self.guard.permits(with_host(address, host), zone):
+                permitted.setdefault(ip_version(host), host)
+        if not permitted:
+            raise DialError(location_of(address), Obstacle.PRIVATE)
+        return list(permitted.values())
+
+    async def _connect_to_host(self, address: str, host: str, secure: Handshake, shares_port: bool) -> Connection:
+        if not shares_port:
+            return Connection(await secure(with_host(address, host)), address, zone_of(host), host)
+        public_key, _, port = parse_peer(address)
+        own = await open_socket(host, port)
+        own_port = own.getsockname()[1]
+        pipe = TcpPipe(*await open_streams(own))
+        channel = await secure(self.ports.forward(public_key, pipe))
+        return Connection(channel, address, zone_of(host), host, port=own_port)
 
     async def _connect_by_proxy(self, address: str, secure: Handshake) -> Connection:
         # This obstacle is recorded in advance, because the attempt is cancelled if it takes too long. It is reported
         # only while the node is not connected. A wrong key is more informative, so it is not overwritten.
         if self.obstacles.get(address) is not Obstacle.OTHER_KEY:
             self.obstacles[address] = Obstacle.PROXY
-        return Connection(await secure(address, proxy=_find_proxy(address)), address)
+        return Connection(await secure(address, proxy=_find_proxy(address)), address, Zone.PUBLIC)
 
     async def _connect_by_gateway(self, gateway: str, address: str, secure: Handshake) -> Connection:
         public_key, *_ = parse_peer(address)
         pipe = await self._request_forward(gateway, public_key, is_last_hop=False)
-        return Connection(await secure(self.ports.forward(public_key, pipe)), address, is_forwarded=True)
+        channel = await secure(self.ports.forward(public_key, pipe))
+        return Connection(channel, address, self.guard.swarm_zone, pipe.host, is_forwarded=True)
 
-    async def _request_forward(self, gateway: str, public_key: bytes, is_last_hop: bool) -> Pipe:
+    async def _request_forward(
+        self, gateway: str, public_key: bytes, is_last_hop: bool, caller: Zone = Zone.MACHINE
+    ) -> RelayConnection:
         async with self._forwards, AsyncExitStack() as undo:
             connection = await self.connect([gateway], FORWARD_TIMEOUT_S, may_forward=False)
-            relay = RelayConnection(connection.channel, parse_peer(gateway)[1], 0, self.metadata)
+            host = connection.host or parse_peer(gateway)[1]
+            relay = RelayConnection(connection.channel, host, connection.zone, 0, self.metadata)
             undo.push_async_callback(relay.close)
+            if connection.zone < caller:
+                raise Unreachable("the next gateway is more private than the caller")
             await relay.forward(public_key, is_last_hop)
             undo.pop_all()
         return relay
@@ -231,6 +282,14 @@ async def _first_connection(attempts: Sequence[asyncio.Task[Connection]], timeou
         if not isinstance(error, Unreachable | OSError):
             raise error
     return next(iter(_connections(attempts)), None)
+
+
+async def _discard(attempts: Sequence[asyncio.Task[Connection]], kept: Connection | None) -> None:
+    """Cancel the attempts, and close all of their connections but one."""
+    await cancel_tasks(attempts)
+    for surplus in _connections(attempts):
+        if surplus is not kept:
+            await surplus.channel.close()
 
 
 def _connections(attempts: Sequence[asyncio.Task[Connection]]) -> list[Connection]:

@@ -18,16 +18,18 @@ import contextlib
 import re
 import resource
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any, NamedTuple
+from urllib.parse import unquote
 
 import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
 from peer.errors import ConfigError, PeerError, ProtocolError, Unreachable, printable
-from peer.net.addresses import LOOPBACK, format_address, ip_version, parse_peer, with_key
+from peer.net.address_guard import AddressGuard
+from peer.net.addresses import LOOPBACK, format_address, ip_version, parse_address, parse_peer, with_key
 from peer.net.base import Serve, cancel_tasks
 from peer.net.identity import (
     NAME,
@@ -57,6 +59,12 @@ MAX_STREAMS = 1024
 
 The stricter limits of `peer.net.limits` apply once the calling peer has been identified.
 """
+
+MAX_DIALS = 256
+"""Maximum number of concurrent connection attempts for streams and relays, including those that were abandoned."""
+
+DIAL_GRACE_S = 1.0
+"""Time by which gRPC's own timeout for a connection attempt exceeds that of the caller."""
 
 MAX_MESSAGE_BYTES = 4 << 20
 
@@ -372,17 +380,22 @@ class GrpcTransport:
 
     Attributes:
         is_on_lan: Returns whether a host is on the local network. Direct streams to it are neither limited nor counted.
+        guard: Decides which addresses may be dialed. It observes every caller.
+        tunnel_port: The loopback port for connections that have come through a relay or a punched hole. It serves only
+            streams, because the relay and the DHT would take such a caller for a program on this machine.
     """
 
     def __init__(self, identity: Identity, limits: RateLimits | None = None) -> None:
         self.is_on_lan: Callable[[str], bool] = lambda host: False
-        self.host = LOOPBACK
+        self.guard = AddressGuard()
         self.port = 0
+        self.tunnel_port = 0
         self.public_key = identity.public_key
         self._certificate = issue_certificate(identity)
         self._limits = limits or RateLimits()
         self._options = _SMALL_WINDOW if self._limits.limits_download else []
-        self._server: grpc.aio.Server | None = None
+        self._servers: list[grpc.aio.Server] = []
+        self._dials = asyncio.Semaphore(MAX_DIALS)
         self._outbound: set[OutboundStream] = set()
         self.idle_changed = Notifier()
         self._pool = _ConnectionPool()
@@ -403,7 +416,11 @@ class GrpcTransport:
         Raises:
             ConfigError: If the port is in use.
         """
+        self.port = await self._start_server(serve, listen or "::", port, relay, dht)
+        if relay is not None:
+            self.tunnel_port = await self._start_server(serve, LOOPBACK, 0)
 
+    async def _start_server(self, serve: Serve, host: str, port: int, relay: Any = None, dht: Any = None) -> int:
         async def handle(_: Any, context: Any) -> None:
             await self._handle(serve, context)
 
@@ -416,20 +433,18 @@ class GrpcTransport:
         if dht is not None:
             add_DhtServicer_to_server(dht, server)
         try:
-            self.port = server.add_secure_port(
-                format_address(listen or "::", port), server_credentials(self._certificate)
-            )
+            port = server.add_secure_port(format_address(host, port), server_credentials(self._certificate))
         except RuntimeError as error:
             await server.stop(None)
             why = "may be in use" if port >= 1024 else "is reserved for root, or in use"
             raise ConfigError(f"cannot listen on port {port}, which {why}; choose another --port") from error
-        self._server = server
-        self.host = listen or LOOPBACK
+        self._servers.append(server)
         starting = asyncio.ensure_future(server.start())
         try:
             await asyncio.shield(starting)
         finally:
             await asyncio.wait({starting})  # gRPC cannot stop a server that is still starting
+        return port
 
     def address(self, host: str = LOOPBACK, port: int | None = None) -> str:
         """Return this peer's address as "KEY@host:port", using the server's port if `port` is not given."""
@@ -457,10 +472,17 @@ class GrpcTransport:
         """Open a stream on a result of `connect`, which is afterwards kept under the given name."""
         return OutboundStream(channel, self._outbound, self._limits, partial(self.keep, name), self._is_local(name))
 
-    async def connect(self, address: str, timeout_s: float, proxy: str = "", dscp: int = 0) -> Any:
+    async def connect(
+        self, address: str, timeout_s: float, proxy: str = "", dscp: int = 0, slots: asyncio.Semaphore | None = None
+    ) -> Any:
         """Return a gRPC channel to "KEY@host:port" on a dedicated connection.
 
-        `proxy` is the URL of an HTTP proxy to connect through, and `dscp` is the traffic class of the packets.
+        Args:
+            address: It is not checked, so addresses from other parties must be dialed with a `peer.net.dialer.Dialer`.
+            timeout_s: Timeout in seconds, including the wait for a slot.
+            proxy: The URL of an HTTP proxy to connect through.
+            dscp: The traffic class of the packets.
+            slots: Limits the concurrent attempts, in place of `MAX_DIALS`.
 
         Raises:
             DialError: If the connection fails.
@@ -469,19 +491,18 @@ class GrpcTransport:
         version, place = ip_version(host), format_address(host, port)
         target = (f"ipv{version}:" if version and not proxy else "dns:///") + place
         route = [("grpc.http_proxy", proxy) if proxy else ("grpc.enable_http_proxy", 0), ("grpc.dscp", dscp)]
-        channel: Any = grpc.aio.secure_channel(
-            target,
-            client_credentials(self._certificate, public_key),
-            options=[*_CHANNEL_OPTIONS, *self._options, *route],
-        )
-        async with contextlib.AsyncExitStack() as undo:
-            undo.push_async_callback(channel.close)
-            try:
-                async with asyncio.timeout(timeout_s):
+        attempt_s = timeout_s + DIAL_GRACE_S
+        options = [*_CHANNEL_OPTIONS, *self._options, *route, ("grpc.min_reconnect_backoff_ms", int(1000 * attempt_s))]
+        try:
+            async with asyncio.timeout(timeout_s), _hold_slot(slots or self._dials, attempt_s):
+                credentials = client_credentials(self._certificate, public_key)
+                channel = grpc.aio.secure_channel(target, credentials, options=options)
+                async with contextlib.AsyncExitStack() as undo:
+                    undo.push_async_callback(channel.close)
                     await _connect(channel, place)
-            except TimeoutError:
-                raise DialError(place, Obstacle.SILENCE) from None
-            undo.pop_all()
+                    undo.pop_all()
+        except TimeoutError:
+            raise DialError(place, Obstacle.SILENCE) from None
         return channel
 
     async def close(self) -> None:
@@ -489,16 +510,16 @@ class GrpcTransport:
 
         This method is idempotent, takes at most a few seconds, and never raises.
         """
-        server, self._server = self._server, None
+        servers, self._servers = self._servers, []
         for stream in list(self._outbound):
             await stream.abort()
         await self._pool.close()
         await cancel_tasks(self._serving, STOP_S)
-        if server is not None:
-            await server.stop(STOP_S)
+        await asyncio.gather(*(server.stop(STOP_S) for server in servers))
 
     async def _handle(self, serve: Serve, context: Any) -> None:
         """Run the handler in a separate task, because gRPC cancels the current task when the client disconnects."""
+        self.guard.observe(seen_host(context))
         stream = InboundStream(context, self._limits, peer_id_of(await caller_key(context)), self._is_from_lan(context))
         task = asyncio.ensure_future(serve(stream))
         self._serving.add(task)
@@ -523,13 +544,9 @@ class GrpcTransport:
     def _is_from_lan(self, context: Any) -> bool:
         """Return whether a call comes from the local network, according to both the caller and its address.
 
-        The address alone is not enough, because it may be that of a proxy on the local network. Connections from this
-        server's own `host` are excluded, because they are those that this peer forwards to itself from a relay or after
-        hole punching.
+        The address alone is not enough, because it may be that of a proxy on the local network.
         """
-        found = re.fullmatch(r"ipv4:([\d.]+):\d+", context.peer())
-        is_claimed = LOCAL_CALL in context.invocation_metadata()
-        return is_claimed and found is not None and found[1] != self.host and self.is_on_lan(found[1])
+        return LOCAL_CALL in context.invocation_metadata() and self.is_on_lan(seen_host(context))
 
     def _on_served(self, task: asyncio.Task[None]) -> None:
         self._serving.discard(task)
@@ -559,6 +576,38 @@ async def caller_key(context: Any) -> bytes:
     except ProtocolError as error:
         await context.abort(grpc.StatusCode.UNAUTHENTICATED, error.detail)
         raise
+
+
+def seen_address(peer: str) -> str:
+    """Convert the result of a gRPC context's `peer()` to "host:port".
+
+    The input is a string such as "ipv6:%5B::ffff:203.0.113.5%5D:5000".
+    """
+    host, _, port = unquote(peer).partition(":")[2].rpartition(":")
+    return format_address(host.strip("[]").removeprefix("::ffff:").partition("%")[0], int(port))
+
+
+def seen_host(context: Any) -> str:
+    """Return the IP address from which a gRPC call comes."""
+    return parse_address(seen_address(context.peer()))[0]
+
+
+@contextlib.asynccontextmanager
+async def _hold_slot(slots: asyncio.Semaphore, attempt_s: float) -> AsyncIterator[None]:
+    """Hold a slot during a connection attempt, and until its timeout if it is cancelled.
+
+    Closing a channel does not stop gRPC from connecting, so the socket stays open until then.
+    """
+    await slots.acquire()
+    loop = asyncio.get_running_loop()
+    end_s = loop.time() + attempt_s
+    with contextlib.ExitStack() as stack:
+        stack.callback(slots.release)
+        try:
+            yield
+        except asyncio.CancelledError:
+            loop.call_at(end_s, stack.pop_all().close)
+            raise
 
 
 async def _connect(channel: Any, place: str) -> None:

@@ -8,7 +8,7 @@ from ipaddress import ip_address, ip_network
 
 import psutil
 
-from peer.net.addresses import is_routable
+from peer.net.addresses import ip_version, is_routable
 
 ROUTE_PROBES = {4: "198.51.100.1", 6: "2001:db8::1"}
 """Target address for each IP version, used to find the default route.
@@ -32,6 +32,16 @@ def source_host(target: str) -> str:
         probe.connect((target, 9))
         return str(probe.getsockname()[0])
     return ""
+
+
+def is_own_address(host: str) -> bool:
+    """Return True if the host is one of this machine's IP addresses. Host names always yield False."""
+    if (version := ip_version(host)) is None:
+        return False
+    with suppress(OSError), socket.socket(socket.AF_INET6 if version == 6 else socket.AF_INET) as probe:
+        probe.bind((host, 0))
+        return True
+    return False
 
 
 def local_hosts() -> dict[int, str]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -19,15 +18,7 @@ import zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
 from peer.errors import ConfigError
-from peer.net.addresses import (
-    Multiaddr,
-    ip_version,
-    is_own_machine,
-    is_routable,
-    location_of,
-    parse_multiaddr,
-    parse_peer,
-)
+from peer.net.addresses import Multiaddr, Zone, location_of, parse_multiaddr, parse_peer, zone_of
 from peer.net.interfaces import local_hosts
 
 SERVICE = "_peerloom._tcp.local."
@@ -73,17 +64,7 @@ class Announcement:
 
 def is_local(host: str) -> bool:
     """Return whether a host is a private, non-loopback IP address."""
-    return not is_routable(host) and not is_own_machine(host)
-
-
-def is_own_address(host: str) -> bool:
-    """Return True if the host is one of this machine's IP addresses. Host names always yield False."""
-    if (version := ip_version(host)) is None:
-        return False
-    with suppress(OSError), socket.socket(socket.AF_INET6 if version == 6 else socket.AF_INET) as probe:
-        probe.bind((host, 0))
-        return True
-    return False
+    return zone_of(host) is Zone.PRIVATE
 
 
 class LanDiscovery:

@@ -31,11 +31,13 @@ from cachetools import TTLCache
 
 from peer.errors import RelayBusy, Unreachable, printable
 from peer.net.addresses import (
+    LOOPBACK,
     ip_version,
     location_of,
     parse_address,
     parse_peer,
     split_relay,
+    zone_of,
 )
 from peer.net.base import cancel_tasks
 from peer.net.dialer import Dialer
@@ -228,17 +230,19 @@ class NatTraversal:
         Raises:
             Unreachable: If the observer does not answer.
         """
-        channel = (await self._dialer.connect([observer], ANSWER_TIMEOUT_S)).channel
+        connection = await self._dialer.connect([observer], ANSWER_TIMEOUT_S)
         try:
-            answer: DialBackResponse = await RelayStub(channel).DialBack(
+            answer: DialBackResponse = await RelayStub(connection.channel).DialBack(
                 DialBackRequest(port=port), timeout=ANSWER_TIMEOUT_S, metadata=self._metadata
             )
-            parse_address(answer.seen)
+            host, _ = parse_address(answer.seen)
+            if ip_version(host) is None or zone_of(host) < connection.zone:  # This peer would vouch for that address.
+                return DialBackResponse(seen=answer.seen, detail=f"it sees this peer at {host}, which is not public")
             return answer
         except (*PIPE_ERRORS, ValueError) as error:
             raise Unreachable(f"{location_of(observer)} did not connect back") from error
         finally:
-            await channel.close()
+            await connection.channel.close()
 
     async def register(self, relay: str, registered: asyncio.Future[None]) -> None:
         """Register with a relay and answer invitations until the connection to the relay is lost.
@@ -254,6 +258,7 @@ class NatTraversal:
                     with suppress(Unreachable):  # One caller's bad address must not cut this peer off from all others.
                         if invitation.address:
                             connection.check(invitation.address)
+                            self._transport.guard.admit([invitation.address], connection.zone)
                         self._track_task(asyncio.create_task(self._answer(invitation, relay)))
         except PIPE_ERRORS:
             return
@@ -382,7 +387,7 @@ class NatTraversal:
                 if pipe is not connection:
                     stack.push_async_callback(pipe.close)
                     await connection.close()
-                server = await open_socket(self._transport.host, self._transport.port)
+                server = await open_socket(LOOPBACK, self._transport.tunnel_port)
                 await splice(TcpPipe(*await open_streams(server)), pipe)
 
     async def _open(self, relay: str, may_punch: bool = False) -> RelayConnection:
@@ -392,7 +397,8 @@ class NatTraversal:
             Unreachable: If the connection fails.
         """
         found = await self._dialer.connect([relay], ANSWER_TIMEOUT_S, shares_port=may_punch)
-        return RelayConnection(found.channel, parse_peer(relay)[1], found.port, self._metadata, found.is_forwarded)
+        host = parse_peer(relay)[1]
+        return RelayConnection(found.channel, host, found.zone, found.port, self._metadata, found.is_forwarded)
 
     def _track_task(self, task: asyncio.Task[object]) -> None:
         self._tasks.add(task)

@@ -45,8 +45,8 @@ from peer.net.dht_transport import DhtTransport
 from peer.net.dialer import Dialer
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.identity import FILE_NAME, Identity, peer_id_of
-from peer.net.interfaces import interface_hosts, local_hosts, source_host, vpn_hosts
-from peer.net.lan_discovery import Announcement, LanDiscovery, is_own_address, own_host
+from peer.net.interfaces import interface_hosts, is_own_address, local_hosts, source_host, vpn_hosts
+from peer.net.lan_discovery import Announcement, LanDiscovery, own_host
 from peer.net.ledbat import Bandwidth
 from peer.net.limits import LoadMonitor, RateLimits
 from peer.net.link_monitor import CHECK_S, LinkMonitor

@@ -18,6 +18,7 @@ class Obstacle(Enum):
     )
     NO_PEER = "is not a peer, so either that side runs another program or version, or this network intercepts TLS"
     OTHER_KEY = "has failed the key verification, so either that side has a new identity, or TLS is intercepted"
+    PRIVATE = "is not dialed, because it is more private than the source from which this peer has learned it"
     PROXY = "cannot be reached directly, nor through the proxy in this machine's HTTPS_PROXY, which may allow only 443"
 
 

@@ -15,8 +15,7 @@ import grpc.aio
 
 from peer.net.addresses import LOOPBACK, format_address, ip_version, with_key
 from peer.net.base import DIAL_S, cancel_tasks
-from peer.net.interfaces import source_host
-from peer.net.obstacles import DialError, Obstacle, recognize_obstacle
+from peer.net.obstacles import DialError, recognize_obstacle
 
 logger = logging.getLogger(__name__)
 
@@ -79,11 +78,6 @@ class TcpPipe:
         self._reader = reader
         self._writer = writer
 
-    @property
-    def remote(self) -> str:
-        """The IP address and port of the other end. Raises `OSError` if the connection has been lost."""
-        return format_address(*self._writer.get_extra_info("socket").getpeername()[:2])
-
     async def read(self) -> bytes:
         """Return the next chunk of data, or an empty bytes object at EOF."""
         return await self._reader.read(PACKET_BYTES)
@@ -139,19 +133,11 @@ async def connect(own: socket.socket, host: str, port: int, timeout_s: float) ->
 
 
 async def open_socket(host: str, port: int) -> socket.socket:
-    """Return a connected `shared_socket`. A host name is dialed over IPv4 if this machine has a route for it.
+    """Return a `shared_socket` that is connected to an IP address.
 
     Raises:
         DialError: If the connection fails.
     """
-    place = format_address(host, port)
-    if ip_version(host) is None:
-        try:
-            async with asyncio.timeout(DIAL_S):
-                found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError) as error:
-            raise DialError(place, Obstacle.UNKNOWN_NAME) from error
-        host = min((str(each[4][0]) for each in found), key=lambda each: (not source_host(each), ":" in each))
     own = shared_socket(host)
     await connect(own, host, port, DIAL_S)
     return own

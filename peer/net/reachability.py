@@ -10,7 +10,6 @@ For each IP version, the first working route is used:
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -40,7 +39,7 @@ RELAYS = 2
 """Number of simultaneous relay registrations."""
 
 LEASE = timedelta(hours=1)
-GATEWAY_SEARCH_S, MAPPING_TIMEOUT_S = 3, 10.0
+MAPPING_TIMEOUT_S = 10.0
 ANY = IPv4Address(0)
 
 _ORDER = ("direct", "mapped", "relayed", "unknown", "none")
@@ -244,12 +243,14 @@ class ReachabilityMonitor:
         """Request or renew a port mapping, and return whether a new mapping was created."""
         if not self._port_mapping or host is None or is_routable(host):
             return False
+        from peer.net.upnp import find_router
+
         own = IPv4Address(host)
         port = self._transport.port
         was_mapped = self._mapped
         try:
             async with asyncio.timeout(MAPPING_TIMEOUT_S):
-                self._gateway = self._gateway or await _find_gateway(host)
+                self._gateway = self._gateway or await find_router(host)
                 await self._gateway.async_add_port_mapping(ANY, port, "TCP", port, own, True, "peerloom", LEASE)
             self._mapped = True
         except Exception:  # noqa: BLE001  the library and routers fail in many ways
@@ -283,14 +284,3 @@ class ReachabilityMonitor:
 def _version_of(relay: str) -> int:
     """Return the IP version over which a relay is dialed. For a host name, this is IPv4."""
     return ip_version(parse_peer(relay)[1]) or 4
-
-
-async def _find_gateway(host: str) -> Any:
-    from async_upnp_client.aiohttp import AiohttpRequester
-    from async_upnp_client.client_factory import UpnpFactory
-    from async_upnp_client.profiles.igd import IgdDevice
-
-    logging.getLogger("async_upnp_client").setLevel(logging.CRITICAL)
-    found, *_ = await IgdDevice.async_search((host, 0), GATEWAY_SEARCH_S)
-    device = await UpnpFactory(AiohttpRequester(), non_strict=True).async_create_device(found["location"])
-    return IgdDevice(device, None)

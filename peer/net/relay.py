@@ -13,7 +13,8 @@ The relayed traffic is a TLS connection between A and B, so the relay can neithe
 therefore does not need to be trusted.
 
 A relay is also a gateway for peers that cannot dial out (`peer.net.dialer`). It is no open proxy, because `Forward`
-takes a key instead of an address, and leads only to a server that has just proved to own that key.
+takes a key instead of an address, and leads only to a server that has just proved to own that key. The server takes
+the gateway for the caller, so its address must not be more private than the caller's.
 """
 
 from __future__ import annotations
@@ -23,14 +24,22 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from typing import Any
-from urllib.parse import unquote
 
 import grpc
 import grpc.aio
 
 from peer.errors import Refusal, Unreachable, printable
-from peer.net.addresses import format_address, ip_version, location_of, may_point_to, parse_address, parse_peer
-from peer.net.grpc_transport import GrpcTransport, caller_key
+from peer.net.addresses import (
+    Zone,
+    format_address,
+    ip_version,
+    location_of,
+    parse_address,
+    parse_peer,
+    with_key,
+    zone_of,
+)
+from peer.net.grpc_transport import GrpcTransport, caller_key, seen_address, seen_host
 from peer.net.identity import peer_id_of
 from peer.net.limits import BURST_BYTES, TokenBucket
 from peer.net.pipes import IDLE_TIMEOUT_S, PIPE_ERRORS, Pipe, splice
@@ -91,6 +100,7 @@ class RelayConnection:
     Args:
         channel: gRPC channel to the relay.
         host: The relay's host.
+        zone: The zone in which the relay has been reached.
         port: Local port of the connection, or 0 if no hole is to be punched from it.
         metadata: The gRPC metadata of each call.
         is_forwarded: Whether the channel passes through a gateway.
@@ -99,12 +109,15 @@ class RelayConnection:
         refusal: Why the relay forwards nothing, or an empty string. It is known once `connect` has returned.
     """
 
-    def __init__(self, channel: Any, host: str, port: int, metadata: Any = None, is_forwarded: bool = False) -> None:
+    def __init__(
+        self, channel: Any, host: str, zone: Zone, port: int, metadata: Any = None, is_forwarded: bool = False
+    ) -> None:
+        self.zone = zone
         self._is_forwarded = is_forwarded
         self._metadata = metadata
         self.stub = RelayStub(channel)
         self.refusal = ""
-        self._host = host
+        self.host = host
         self.port = port
         self._channel = channel
         self._call: Any = None
@@ -130,9 +143,9 @@ class RelayConnection:
             Unreachable: If the relay cannot or will not.
         """
         request = Packet(target=public_key, is_forwarded=is_last_hop)
-        await self._begin(self.stub.Forward, request, f"the relay {self._host} did not forward the connection")
+        await self._begin(self.stub.Forward, request, f"the relay {self.host} did not forward the connection")
         if self.refusal:
-            raise Unreachable(f"the relay {self._host} cannot help: {self.refusal}")
+            raise Unreachable(f"the relay {self.host} cannot help: {self.refusal}")
 
     async def _begin(self, method: Any, request: Packet, failure: str) -> str:
         self._call = method(metadata=self._metadata)
@@ -154,11 +167,10 @@ class RelayConnection:
         """Validate an address that the relay has supplied.
 
         Raises:
-            Unreachable: If the address is malformed, if a remote relay supplied a loopback or unspecified address, or
-                if a public relay supplied an address on a local network.
+            Unreachable: If the address is malformed, has a host name, or is more private than the relay's own.
         """
         host, _ = parse_address(location_of(address))
-        if ip_version(host) is None or not may_point_to(self._host, host):
+        if ip_version(host) is None or zone_of(host) < self.zone:
             raise Unreachable(f"the relay sent the address {host}, which is not a public IP address")
 
     async def has_data(self) -> bool:
@@ -234,8 +246,8 @@ class RelayServer:
 
     Attributes:
         check_access: Returns a refusal if the run excludes a peer. Such a peer is treated as one without a ticket.
-        open_pipe: Returns a pipe to the DHT node with a public key, given whether this relay has to be the last hop. If
-            it is None, the relay is no gateway.
+        open_pipe: Returns a pipe to the DHT node with a public key, given the caller's zone and whether this relay has
+            to be the last hop. If it is None, the relay is no gateway.
         is_paused: Whether the relay forwards nothing for the time being.
         relayed_bytes: Number of bytes forwarded so far. Each of them has been received and sent.
     """
@@ -243,7 +255,7 @@ class RelayServer:
     def __init__(self, transport: GrpcTransport, bits_per_s: float, secret: str = "") -> None:
         self._secret = secret
         self.check_access: Callable[[str], Refusal | None] = lambda _: None
-        self.open_pipe: Callable[[bytes, bool], Awaitable[Pipe]] | None = None
+        self.open_pipe: Callable[[bytes, Zone, bool], Awaitable[Pipe]] | None = None
         self.bits_per_s = bits_per_s
         self.is_open = bits_per_s > 0
         self.is_paused = False
@@ -272,14 +284,12 @@ class RelayServer:
         seen = seen_address(context.peer())
         if self._dialing.locked():
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many reachability checks are in progress")
-        async with self._dialing:
-            host, _ = parse_address(seen)
-            address = f"{public_key.hex()}@{format_address(host, request.port)}"
-            try:
-                await (await self._transport.connect(address, DIAL_BACK_TIMEOUT_S)).close()
-            except Unreachable as error:
-                return DialBackResponse(seen=seen, detail=str(error))
-            return DialBackResponse(seen=seen, reachable=True)
+        address = with_key(public_key, format_address(seen_host(context), request.port))
+        try:
+            await (await self._transport.connect(address, DIAL_BACK_TIMEOUT_S, slots=self._dialing)).close()
+        except Unreachable:  # The caller may have come through a gateway, whose open ports the cause would reveal.
+            return DialBackResponse(seen=seen, detail=f"this peer does not answer at {location_of(address)}")
+        return DialBackResponse(seen=seen, reachable=True)
 
     async def Register(self, request: RegisterRequest, context: Any) -> AsyncIterator[Invitation]:
         """Stream invitations to the caller. A new registration replaces the caller's previous registration."""
@@ -305,7 +315,7 @@ class RelayServer:
         caller = await self._caller(context)
         if len(request.token) != TOKEN_BYTES:
             return InviteResponse(reason="malformed")
-        if request.address and not _is_own(request.address, caller, seen_address(context.peer())):
+        if request.address and not _is_own(request.address, caller, seen_host(context)):
             return InviteResponse(reason="address")  # a caller may only supply its own address
         invitation = Invitation(peer_id=peer_id_of(caller), token=request.token, address=request.address)
         return InviteResponse(reason=self.deliver(request.peer_id, invitation))
@@ -336,7 +346,8 @@ class RelayServer:
                 return
             self._connected += Counter(peers)
             try:
-                await self._forward(own, self.open_pipe(own.request.target, own.request.is_forwarded))
+                zone = zone_of(seen_host(context))
+                await self._forward(own, self.open_pipe(own.request.target, zone, own.request.is_forwarded))
             finally:
                 self._connected -= Counter(peers)
 
@@ -443,6 +454,7 @@ class RelayServer:
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, refusal.detail)
         if self._calls[peer_id] >= MAX_CALLS_PER_PEER:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"too many open calls (max {MAX_CALLS_PER_PEER})")
+        self._transport.guard.observe(seen_host(context))
         self._calls[peer_id] += 1
         context.add_done_callback(lambda _: self._end_call(peer_id))
         return public_key
@@ -461,17 +473,8 @@ async def is_port_open(host: str, port: int) -> bool:
     return False
 
 
-def _is_own(address: str, public_key: bytes, seen: str) -> bool:
+def _is_own(address: str, public_key: bytes, host: str) -> bool:
     """Return whether "KEY@host:port" matches a peer's key and observed host."""
     with suppress(Unreachable):
-        return parse_peer(address)[:2] == (public_key, parse_address(seen)[0])
+        return parse_peer(address)[:2] == (public_key, host)
     return False
-
-
-def seen_address(peer: str) -> str:
-    """Convert the result of a gRPC context's `peer()` to "host:port".
-
-    The input is a string such as "ipv6:%5B::ffff:203.0.113.5%5D:5000".
-    """
-    host, _, port = unquote(peer).partition(":")[2].rpartition(":")
-    return format_address(host.strip("[]").removeprefix("::ffff:"), int(port))

@@ -8,17 +8,18 @@ from hypothesis import strategies as st
 
 from peer.errors import ConfigError
 from peer.net.addresses import (
+    Zone,
     format_address,
     format_transport,
     is_loopback,
     location_of,
-    may_point_to,
     parse_address,
     parse_announce,
     parse_bootstrap,
     parse_multiaddr,
     parse_peer,
     with_key,
+    zone_of,
 )
 
 ED = "12D3KooWFif5sUGT1UfvoSmQbZVf82WbfYunwJkBNGcxBN8AKLde"
@@ -137,7 +138,13 @@ def test_loopback_is_recognized(host: str, expected: bool) -> None:
     assert is_loopback(host) is expected
 
 
-def test_a_node_may_point_only_to_hosts_that_are_at_least_as_public_as_its_own() -> None:
-    hosts = ("127.0.0.1", "192.168.1.2", "203.0.113.5")
-    for index, source in enumerate(hosts):
-        assert tuple(each for each in hosts if may_point_to(source, each)) == hosts[index:]
+@pytest.mark.parametrize(
+    ("zone", "hosts"),
+    [
+        (Zone.MACHINE, "127.0.1.1 0.0.0.0 0.1.2.3 :: ::1 ::ffff:127.0.0.1 ::ffff:0:0 169.254.169.254 fd00:ec2::254"),
+        (Zone.PRIVATE, "192.168.1.2 10.0.0.1 172.17.0.1 100.64.0.1 169.254.0.7 fd7a::1 fe80::1 ::ffff:10.0.0.1"),
+        (Zone.PUBLIC, "203.0.113.5 2001:db8::5 ::ffff:203.0.113.5 example.org"),
+    ],
+)
+def test_every_spelling_of_an_address_is_in_its_zone(zone: Zone, hosts: str) -> None:
+    assert [each for each in hosts.split() if zone_of(each) is not zone] == []

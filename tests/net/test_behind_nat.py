@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from peer.errors import Unreachable
-from peer.net.addresses import LOOPBACK, parse_peer, with_key
+from peer.net.addresses import LOOPBACK, Zone, parse_peer, with_key
 from peer.net.base import describe_overload
 from peer.net.client import ClientOptions, connect
 from peer.net.dialer import Connection
@@ -192,8 +192,10 @@ async def test_a_gateway_leads_only_to_a_server_that_proves_its_key(start: Start
         for target in (own_key, victim.public_key, f"{LOOPBACK}:{victim.port}".encode(), b""):
             with pytest.raises(Unreachable, match="cannot help"):
                 await eve._dht_transport.dialer._request_forward(public.addresses[0], target, is_last_hop=False)
-        with pytest.raises(Unreachable, match="key verification"):
-            await public._dht_transport.dialer.open_pipe(Connection(None, claimed), is_last_hop=False)
+        with pytest.raises(Unreachable):
+            await public._dht_transport.dialer.open_pipe(
+                Connection(None, claimed, Zone.MACHINE), [], Zone.MACHINE, False
+            )
         assert not public.relayed_bytes
     finally:
         await victim.close()

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import random
+import socket
 import time
+from contextlib import suppress
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from peer.errors import Unreachable
 from peer.net import dht as dht_module
 from peer.net import hivemind_node
-from peer.net.addresses import parse_multiaddr
+from peer.net.addresses import LOOPBACK, parse_multiaddr, with_key
 from peer.net.base import BootstrapFailure, Member, cancel_tasks
 from peer.net.dht import KNOWN_FILE, Dht, read_known, sign_record
 from peer.net.dht_keys import KEYS_PER_READ, MAX_PER_KEY, key_of
@@ -365,6 +369,24 @@ async def test_a_connection_outlives_a_call_that_is_cancelled(start: StartNode) 
     b.transport.add_address(parse_multiaddr(local(a)[0]).peer)
     assert await node_of(b).check_in(node_of(a).key, CheckInRequest(), 0.0) is None
     await wait_until(lambda: b.transport.connection_to(a.transport.public_key) is not None)
+
+
+async def test_cancelled_calls_leave_only_a_bounded_number_of_dials(
+    start: StartNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("peer.net.dht_transport.MAX_DIALS", 8, raising=False)
+    monkeypatch.setattr("peer.net.dht_transport.MAX_CONNECTING", 16, raising=False)
+    a = await start("a")
+    b = await start("b", bootstraps=local(a))
+    await b.transport._disconnect(a.transport.public_key)
+    with socket.create_server((LOOPBACK, 0), backlog=0) as silent:
+        files, tasks = psutil.Process().num_fds(), len(asyncio.all_tasks())
+        for public_key in [os.urandom(32) for _ in range(100)] * 3:
+            b.transport.add_address(with_key(public_key, f"{LOOPBACK}:{silent.getsockname()[1]}"))
+            with suppress(TimeoutError, Unreachable):
+                await asyncio.wait_for(b.transport.call(public_key, "ping", b""), 0.001)
+        assert psutil.Process().num_fds() - files < 30 and len(asyncio.all_tasks()) - tasks < 100
+        assert await node_of(b).ping(node_of(a).key)
 
 
 @pytest.mark.parametrize(("method", "payload"), [("close", b""), ("DHTProtocol.rpc_store", b"\xff")])

@@ -23,7 +23,8 @@ from peer.events import EventRecord
 from peer.lm.manifest import Manifest
 from peer.net.addresses import Multiaddr
 from peer.net.identity import Identity
-from peer.net.lan_discovery import MAX_LAN_PEERS, SERVICE, Announcement, LanDiscovery, is_own_address
+from peer.net.interfaces import is_own_address
+from peer.net.lan_discovery import MAX_LAN_PEERS, SERVICE, Announcement, LanDiscovery
 from peer.net.network import InternetNetwork
 from peer.system import event_log
 from tests.net.discovery import wait_until

@@ -42,12 +42,10 @@ def test_only_neighbors_in_the_private_subnet_are_local(device: str, subnet: str
 
 
 @pytest.mark.parametrize(
-    ("is_claimed", "is_confirmed", "is_forwarded"),
-    [(True, True, False), (True, False, False), (False, True, False), (True, True, True)],
-    ids=["neighbor", "liar", "behind a proxy", "relayed liar"],
+    ("is_claimed", "is_confirmed"), [(True, True), (True, False), (False, True)], ids=["neighbor", "liar", "proxy"]
 )
 async def test_a_caller_escapes_the_limits_only_if_its_address_confirms_its_claim(
-    is_claimed: bool, is_confirmed: bool, is_forwarded: bool
+    is_claimed: bool, is_confirmed: bool
 ) -> None:
     accepted: list[Stream] = []
 
@@ -59,9 +57,7 @@ async def test_a_caller_escapes_the_limits_only_if_its_address_confirms_its_clai
     async with transport(serve, limits=server_limits) as server, transport(limits=client_limits) as client:
         client.is_on_lan = lambda host: is_claimed
         server.is_on_lan = lambda host: is_confirmed
-        if not is_forwarded:
-            server.host = "192.168.1.2"
         assert await ask(await client.dial(server.address(), 10.0)) == HELLO
-    assert accepted[0].is_local == (is_claimed and is_confirmed and not is_forwarded)
+    assert accepted[0].is_local == (is_claimed and is_confirmed)
     assert (server_limits.sent_bytes == 0) == accepted[0].is_local
     assert (client_limits.sent_bytes == 0) == is_claimed

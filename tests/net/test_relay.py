@@ -15,14 +15,16 @@ import pytest
 
 from peer.errors import Unreachable
 from peer.net import dialer, grpc_transport, nat_traversal, pipes, relay
-from peer.net.addresses import location_of, split_relay
+from peer.net.addresses import Zone, location_of, split_relay
+from peer.net.base import cancel_tasks
 from peer.net.dialer import Dialer
-from peer.net.grpc_transport import GrpcTransport
+from peer.net.grpc_transport import GrpcTransport, seen_address
 from peer.net.identity import Identity
 from peer.net.nat_traversal import HolePunch, NatTraversal
-from peer.net.relay import RelayConnection, RelayServer, seen_address
+from peer.net.relay import RelayConnection, RelayServer
 from peer.net.tickets import make_ticket
-from peer.net.wire.peer_pb2 import Frame, Invitation, Message
+from peer.net.wire.peer_pb2 import DialBackRequest, Frame, Invitation, Message
+from peer.net.wire.peer_pb2_grpc import RelayStub
 from peer.run.access import AccessList
 from tests.net.streams import HELLO, S, ask, echo
 
@@ -208,6 +210,40 @@ async def test_dial_back_reports_whether_the_callers_port_is_reachable() -> None
         assert found.detail
 
 
+async def test_a_caller_that_has_come_through_a_relay_gets_only_streams() -> None:
+    async with node() as hub, node() as ben, node() as eve, registered(ben, hub) as address:
+        stream = await eve.traversal.dial(address, S)
+        assert await ask(stream) == HELLO
+        # Ben would take her for a program on his machine, and dial its loopback ports for her.
+        call = RelayStub(stream._channel).DialBack(DialBackRequest(port=1), timeout=S)
+        assert await call.code() is grpc.StatusCode.UNIMPLEMENTED
+        await stream.abort()
+
+
+async def test_dial_back_does_not_say_whether_a_port_is_open() -> None:
+    async with node() as observer, node() as eve, node() as other:
+        port = other.transport.port
+        while_open = await eve.traversal.dial_back(observer.address, port)
+        await other.transport.close()
+        assert (await eve.traversal.dial_back(observer.address, port)).detail == while_open.detail
+
+
+async def test_cancelled_reachability_checks_still_count_toward_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(relay, "DIAL_BACK_TIMEOUT_S", S)
+    async with node() as observer, node() as eve:
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            silent.setblocking(False)
+            port = silent.getsockname()[1]
+            for _ in range(relay.MAX_DIAL_BACKS):
+                asking = asyncio.create_task(eve.traversal.dial_back(observer.address, port))
+                with (await asyncio.get_running_loop().sock_accept(silent))[0] as dialed:
+                    await cancel_tasks([asking])
+                    while await asyncio.get_running_loop().sock_recv(dialed, 4096):
+                        pass
+            with pytest.raises(Unreachable):
+                await eve.traversal.dial_back(observer.address, eve.transport.port)
+
+
 async def test_relay_refuses_invalid_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     async with node() as hub, node() as ann, node() as ben, registered(ben, hub) as address:
         assert split_relay(address)[1] == hub.address
@@ -232,7 +268,7 @@ async def test_relay_refuses_invalid_requests(monkeypatch: pytest.MonkeyPatch) -
 )
 async def test_public_relay_cannot_redirect_a_peer_to_its_private_network(seen: str) -> None:
     async with grpc.aio.insecure_channel("203.0.113.5:1") as channel:
-        connection = RelayConnection(channel, "203.0.113.5", 0)
+        connection = RelayConnection(channel, "203.0.113.5", Zone.PUBLIC, 0)
         connection.check("198.51.100.1:22")
         with pytest.raises(Unreachable):
             connection.check(seen)
@@ -240,7 +276,7 @@ async def test_public_relay_cannot_redirect_a_peer_to_its_private_network(seen: 
 
 async def test_lan_relay_cannot_redirect_a_peer_to_its_local_services() -> None:
     async with grpc.aio.insecure_channel("192.168.0.1:1") as channel:
-        connection = RelayConnection(channel, "192.168.0.1", 0)
+        connection = RelayConnection(channel, "192.168.0.1", Zone.PRIVATE, 0)
         connection.check("192.168.0.7:22")
         for seen in ("127.0.0.1:22", "0.0.0.0:22", "localhost:22"):
             with pytest.raises(Unreachable):
