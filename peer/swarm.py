@@ -158,7 +158,8 @@ class Swarm:
     def link(self) -> str:
         """The link that other peers use to join this run. The link can be used once the optimizer has been created.
 
-        It admits whoever has it. In an invitation-only run, and on an invited peer, it only names the run.
+        It admits whoever has it. In an invitation-only run, and on an invited peer, it only names the run. So it
+        does on a rank of a job that has neither been given the link, nor shares its home with rank 0.
         """
         return self._leader.link if self._leader else str(self.node.wait_for_link())
 
@@ -320,9 +321,12 @@ class Swarm:
         self._background = stack.pop_all()
 
     def _start_job(self, stack: ExitStack) -> None:
-        def start() -> tuple[str, str, str]:
+        def start() -> tuple[str, str, bool, str]:
             self._start_node(stack)
-            return self.run.to_toml(), self.link, self.peer_id
+            link = self.node.wait_for_link()
+            # Whoever reaches the job's store can pose as a rank, so the run's secret is never sent.
+            definition = replace(self.run, secret="").to_toml()
+            return definition, str(replace(link, secret="")), bool(link.secret), self.peer_id
 
         def share_end() -> None:
             if self.node.has_left:
@@ -332,11 +336,14 @@ class Swarm:
         job.on_fault = self._leave
         job.on_stop = self.stop
         job.register(self._receive_end)
-        definition, link, peer_id = self._lead("Swarm.open()", start)
+        definition, link, is_shared, peer_id = self._lead("Swarm.open()", start)
         # The ranks stay connected until the optimizer has given all of them the same model.
         job.return_hooks.append(share_end)
         if not job.is_leader:
-            self._leader = _LeaderView(Run.of(toml.parse(definition)), link, peer_id)
+            run = Run.of(toml.parse(definition))
+            known = filter(None, (Run.load_definition(self._home), self._config.link))
+            secret = next((each.secret for each in known if each.run_id == run.run_id and is_shared), "")
+            self._leader = _LeaderView(run, str(replace(JoinLink.parse(link), secret=secret)), peer_id)
             self._background = stack.pop_all()
 
     def _receive_end(self, has_run_ended: bool, is_one_model: bool, end: dict[str, Any] | None) -> None:

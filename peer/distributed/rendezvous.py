@@ -3,6 +3,9 @@
 Rank 0 listens on a port, and publishes it in the job's store together with a random token, which the other ranks must
 present. The port is closed once all have connected. This also works before ``init_process_group``, so a script can open
 its swarm and read the run's definition before it sets up its trainer.
+
+The store has no authentication, so whoever reaches it can read the token and pose as a rank. No secret may therefore be
+sent over these connections.
 """
 
 from __future__ import annotations
@@ -73,7 +76,7 @@ def connect_ranks(timeout_s: float, check: Callable[[], None] | None) -> dict[in
         return {}
     try:
         store = open_store(rank, timeout_s)
-        return {0: _dial(store, rank, timeout_s)} if rank else _accept(store, size, timeout_s, check)
+        return {0: _dial(store, rank, size, timeout_s)} if rank else _accept(store, size, timeout_s, check)
     except dist.DistError as error:
         raise ConfigError(f"rank {rank} cannot use the job's store ({str(error).splitlines()[0]}); {ADVICE}") from None
 
@@ -137,20 +140,27 @@ def _accept(store: Store, size: int, timeout_s: float, check: Callable[[], None]
     return connections
 
 
+def _find_leader(size: int) -> str:
+    """Return the host of rank 0 according to this process's environment, or an empty string if that does not say."""
+    host = os.environ.get("MASTER_ADDR", "")
+    return "127.0.0.1" if os.environ.get("LOCAL_WORLD_SIZE") == str(size) or host == "localhost" else host
+
+
 def _listen(size: int) -> tuple[str, socket.socket]:
     """Return the host name under which the other ranks reach rank 0, and a socket that listens there."""
-    host = os.environ.get("MASTER_ADDR") or socket.gethostname()
-    if os.environ.get("LOCAL_WORLD_SIZE") == str(size) or host in ("127.0.0.1", "localhost"):
+    host = _find_leader(size) or socket.gethostname()
+    if host in ("127.0.0.1", "localhost"):
         return "127.0.0.1", socket.create_server(("127.0.0.1", 0))
     if socket.has_dualstack_ipv6():
         return host, socket.create_server(("", 0), family=socket.AF_INET6, dualstack_ipv6=True)
     return host, socket.create_server(("", 0))
 
 
-def _dial(store: Store, rank: int, timeout_s: float) -> socket.socket:
+def _dial(store: Store, rank: int, size: int, timeout_s: float) -> socket.socket:
     for _ in _wait(lambda: "rank 0", timeout_s):
         if store.check([STORE_KEY]):
             host, port, token = json.loads(store.get(STORE_KEY))  # The entry may be left over from before a restart.
+            host = _find_leader(size) or host  # Anybody can write to the store.
             with suppress(OSError), ExitStack() as stack:
                 connection = stack.enter_context(socket.create_connection((host, port), HANDSHAKE_TIMEOUT_S))
                 connection.settimeout(timeout_s)

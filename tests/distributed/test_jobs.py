@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import signal
+import socket
+import sys
+from dataclasses import replace
 from pathlib import Path
 from subprocess import TimeoutExpired
 
@@ -12,6 +16,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 import peer
+from peer.net.join_link import JoinLink
 from peer.replica.checkpoints import checkpoint
 from peer.replica.state import State
 from peer.system.home import Home
@@ -41,6 +46,23 @@ def saved_state(processes: Processes, shape: str) -> State:
     loaded = checkpoint.load(home, peer.Run.load(home / "run.toml").run_id)
     assert loaded is not None
     return loaded.state
+
+
+def test_whoever_poses_as_a_rank_is_not_sent_the_secret(processes: Processes) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    job = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "WORLD_SIZE": "3"}
+    processes.command = [sys.executable, "-P", SCRIPT.with_name("link_script.py")]
+    homes = {"leader": "shared", "follower": "shared", "intruder": "elsewhere"}
+    for rank, (name, home) in enumerate(homes.items()):
+        processes.environment = os.environ | job | {"RANK": str(rank)}
+        processes.start(name, processes.folder / home)
+    RunningJob(processes, list(homes), [processes.processes[name] for name in homes]).succeed()
+    leader, follower, intruder = (
+        JoinLink.parse(processes.log(name).rpartition("link: ")[2].split()[0]) for name in homes
+    )
+    assert leader.secret and follower == leader and intruder == replace(leader, secret="")
+    assert "received: " in processes.log("intruder") and leader.secret not in processes.log("intruder")
 
 
 def test_a_lone_job_equals_a_plain_peer_across_a_restart(processes: Processes) -> None:
