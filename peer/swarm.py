@@ -341,7 +341,7 @@ class Swarm:
         job.return_hooks.append(share_end)
         if not job.is_leader:
             run = Run.of(toml.parse(definition))
-            known = filter(None, (Run.load_definition(self._home), self._config.link))
+            known = [each for each in (Run.load_definition(self._home), self._config.link) if each is not None]
             secret = next((each.secret for each in known if each.run_id == run.run_id and is_shared), "")
             self._leader = _LeaderView(run, str(replace(JoinLink.parse(link), secret=secret)), peer_id)
             self._background = stack.pop_all()

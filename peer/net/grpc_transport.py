@@ -496,7 +496,7 @@ class GrpcTransport:
         try:
             async with asyncio.timeout(timeout_s), _hold_slot(slots or self._dials, attempt_s):
                 credentials = client_credentials(self._certificate, public_key)
-                channel = grpc.aio.secure_channel(target, credentials, options=options)
+                channel: Any = grpc.aio.secure_channel(target, credentials, options=options)
                 async with contextlib.AsyncExitStack() as undo:
                     undo.push_async_callback(channel.close)
                     await _connect(channel, place)
