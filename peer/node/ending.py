@@ -129,12 +129,12 @@ class Ending:
     async def recognize_final_model(self) -> None:
         """Give the verdict at once if the run has already ended on this peer's model."""
         if Stage.ENDED <= self._replica.stage < Stage.FINAL and self._finishers:
-            await self._conclude_if_agreed()
+            await self._conclude_if_confirmed()
 
     async def reconsider(self) -> None:
         """Succeed if a peer that has given up, but still serves its model, has come to agree with the others."""
         if self._replica.stage is Stage.UNCONFIRMED:
-            await self._conclude_if_agreed()
+            await self._conclude_if_confirmed()
             if self.verdict.outcome is Outcome.ONE_MODEL:
                 logger.info("%s", self._verdict.detail)
 
@@ -191,11 +191,12 @@ class Ending:
                 self._report(self._describe(convergence, partners, max(0.0, left_s)))
                 await asyncio.sleep(self._interval_s)
 
-    async def _conclude_if_agreed(self) -> None:
+    async def _conclude_if_confirmed(self) -> None:
         replica = self._replica
         await replica.queue.run(lambda _: replica.measure_fingerprint())
-        if self._has_agreed:
-            await self._conclude(replica.status.revision, is_overdue=False)
+        checked, defect = self._defect
+        if self._judge(defect if checked == replica.summary.fingerprint else "").outcome is Outcome.ONE_MODEL:
+            await self._conclude(replica.status.revision, is_overdue=True)
 
     async def _conclude(self, revision: int, is_overdue: bool) -> None:
         """Check the model and give the verdict, unless a late delta or a download has changed the weights."""
@@ -385,10 +386,10 @@ class Ending:
         return bool(advanced)
 
     def _record_distance(self, convergence: Convergence, partners: list[Member]) -> bool:
-        """Return whether most partners have come closer."""
+        """Return whether the partners that are needed for a majority have come closer."""
         own = self._replica.summary
         origin = self._replica.status.origin
-        distance = median_high([own.distance(each.summary, origin) for each in partners] or [math.inf])
+        distance = median_low([own.distance(each.summary, origin) for each in partners] or [math.inf])
         return distance < math.inf and convergence.add(distance, runtime.monotonic())
 
     def _has_pending_peers(self) -> bool:

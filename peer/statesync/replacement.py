@@ -128,6 +128,8 @@ def decide_replacement(view: SwarmView, challenger: Challenger, new_tokens: int,
         return Decision(True, cause, "the organizer has rolled the run back")
     if view.needs_state:
         return Decision(True, Cause.UNTRAINED, "this peer had no trained weights")
+    if cause is Cause.UNTRAINED:  # The first step has been taken since the model was chosen.
+        cause = Cause.MORE_WORK
     if cause is Cause.MORE_WORK and not new_tokens:
         return Decision(False, "nothing-new", "that model holds no work that this peer's lacks")
     evidence = f"that model has a count of {group.summary.tokens:,}, and this peer's {view.own.tokens:,}"
