@@ -21,6 +21,7 @@ A peer that is delayed for longer catches up by downloading another peer's state
 """
 
 RECENT_STEPS = 16
+MIN_WINDOW_ROUNDS = 1 / 4
 STALL_S = 10.0
 """A replica is considered stalled if its next step is overdue by more than this many seconds."""
 
@@ -210,9 +211,13 @@ class RoundClock:
 
     @property
     def recent_work_per_s(self) -> float:
-        """Work done in the previous and the current round divided by their duration, in `Run.unit` per second."""
+        """Work done in the previous and the current round divided by their duration, in `Run.unit` per second.
+
+        The duration is at least `MIN_WINDOW_ROUNDS`, so that a few quick steps after a start do not pass for a speed.
+        """
         current_s = 0.0 if self.stage is Stage.ENDED else self.elapsed_s
-        return (self._last_round_work + self.work) / max(self._last_round_s + current_s, 1e-6)
+        min_s = 0.0 if self._last_round_s else MIN_WINDOW_ROUNDS * self.round_s
+        return (self._last_round_work + self.work) / max(self._last_round_s + current_s, min_s, 1e-6)
 
     @property
     def round_steps(self) -> float:

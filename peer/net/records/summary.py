@@ -141,8 +141,6 @@ class StateSummary:
         if message.HasField("fingerprint"):
             sent = message.fingerprint
             fingerprint = Fingerprint(*map(parse_projection, (sent.weights, sent.frozen, sent.statistics)))
-        elif message.stage >= Stage.UNCONFIRMED:
-            raise ProtocolError("malformed", "the state summary lacks the fingerprint of the final model")
         return cls(
             round=message.round,
             generation=message.generation,
@@ -151,7 +149,7 @@ class StateSummary:
             tokens=tokens,
             init_hash=message.init_hash[:16],
             work_weight=bound_weight(message.work_weight),
-            stage=Stage(message.stage),
+            stage=Stage(message.stage if fingerprint else min(message.stage, Stage.ENDED)),  # An offer has none.
             fingerprint=fingerprint,
             rejected=tuple(each[:ID_PREFIX] for each in message.rejected[:MAX_REJECTED]),
             recent_tokens=min(message.recent_tokens, MAX_TOKENS),
