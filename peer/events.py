@@ -246,7 +246,7 @@ class ExchangeDone(Event):
     rtt_s: round-trip time of the offer in seconds, null for the responder
     up_bits_per_s: estimated upload bandwidth in bits per second, null until it has been measured
     delta_norm: L2 norm of the delta of the parameters
-    divergence: distance of the two peers' weights from their mean before the exchange, relative to the norm of the
+    divergence: distance of the peers' parameters from their mean before the exchange, relative to the norm of the
         mean, or null if it was not measured
     exchange_id: identifier of the exchange (32 hexadecimal digits), shared by both peers
     allowance_bits_per_s: rate at which exchanges may upload, as in the `round` event

@@ -101,12 +101,6 @@ class ExchangePeer:
         return [event for event in event_log.read(self._log) if event["event"] in kinds]
 
 
-def disable_clipping(*peers: ExchangePeer) -> None:
-    """Make the peers apply deltas of any size in full."""
-    for peer in peers:
-        peer.averager._deltas._clipper.clip = lambda norms, sizes, model_rms: dict.fromkeys(norms, 1.0)  # type: ignore[method-assign]
-
-
 def shared_weights(shapes: dict[str, tuple[int, ...]]) -> Tensors:
     """Return the weights from which those of each peer differ by `DIFFERENCE`."""
     return {key: torch.randn(shape, generator=_seeded("all")) for key, shape in shapes.items()}

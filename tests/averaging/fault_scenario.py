@@ -18,7 +18,7 @@ from peer.averaging.protocol import MESSAGE_EVENTS, TABLE, Event, ExchangeProtoc
 from peer.net.memory_network import MemoryHub
 from peer.net.wire.peer_pb2 import Message, Outcome
 from peer.simulation.virtual_runtime import VirtualProcess
-from tests.averaging.exchange_peer import ExchangePeer, disable_clipping
+from tests.averaging.exchange_peer import ExchangePeer
 from tests.averaging.faulty_stream import FaultyNetwork, FaultyStream
 
 SHAPES: dict[str, tuple[int, ...]] = {"w": (256, 128), **{f"v{number}": (96, 128) for number in range(16)}}
@@ -95,7 +95,6 @@ class Scenario:
             name: ExchangePeer(network(hub, name, self._on_message), folder, shapes=SHAPES, budget=budgets.get(name))
             for name in (*PAIR, "cat")
         }
-        disable_clipping(*self.peers.values())
         self.exchanges: dict[str, Exchange] = {}
         self._protocols: dict[str, ExchangeProtocol] = {}
         self.survivors = set(PAIR)

@@ -17,7 +17,6 @@ import torch
 
 from peer.averaging.delta import Delta
 from peer.averaging.pacing import BandwidthBudget
-from peer.averaging.score import Effect
 from peer.errors import Unreachable
 from peer.lm.training.evaluation import WeightSpread
 from peer.net.base import cancel_tasks
@@ -27,7 +26,7 @@ from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Ack, Frame, Inquiry, Message, Offer, Outcome
 from peer.replica.step_queue import StepQueue
 from peer.system import runtime
-from tests.averaging.exchange_peer import DEADLINE_S, RUN, SLICED, ExchangePeer, disable_clipping, training, until
+from tests.averaging.exchange_peer import DEADLINE_S, RUN, SLICED, ExchangePeer, training, until
 from tests.averaging.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, stuck
 from tests.averaging.shaped_network import ShapedNetwork, Uplink
 
@@ -139,7 +138,6 @@ async def test_concurrent_exchanges_never_share_a_slice(tmp_path: Path, delays_s
     networks = [ShapedNetwork(hub, f"peer{number}", Uplink(delay_s=each)) for number, each in enumerate(delays_s)]
     peers = [ExchangePeer(network, tmp_path, shapes=SLICED) for network in networks]
     mean = total(*peers)
-    disable_clipping(*peers)
     async with training(*peers, offering=peers):
         async with asyncio.timeout(10 * DEADLINE_S):
             while not all(has_exchanges(peer, 12) for peer in peers):
@@ -445,16 +443,13 @@ async def test_a_partner_that_accepts_and_aborts_as_busy_gets_no_more_than_its_t
     assert 0 < offers.count("eve") <= len(offers) / 4 + 1
 
 
-async def test_running_out_of_memory_costs_an_honest_partner_neither_trust_nor_its_turn(tmp_path: Path) -> None:
+async def test_running_out_of_memory_does_not_cost_the_partner_its_turn(tmp_path: Path) -> None:
     async with pair(tmp_path, offering="") as (ann, _):
-        helpful = Effect(benefit=1.0, sweeps=1.0, pull=0.5, step=0)
-        for name in ("ben", "cat", "dan") * 2:  # With such partners, an exchange without a benefit lowers the score.
-            ann.averager.trust.record_effect(name, helpful)
         run_out_of_memory(ann)
         for _attempt in range(12):
             await ann.offer_to("ben")
         assert [each["reason"] for each in ann.events("skip")] == ["busy"] * 12
-        assert (ann.averager.trust.trust("ben"), ann.averager.table.last_exchange("ben")) == (1.0, 0)
+        assert ann.averager.table.last_exchange("ben") == 0
 
 
 async def test_a_ban_is_forgotten_while_the_peer_is_paused_for_a_night(tmp_path: Path) -> None:

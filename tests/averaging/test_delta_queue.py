@@ -1,9 +1,10 @@
-"""Deltas are clipped, scaled by the trust in the partner, and measured with the gradients of the surrounding steps."""
+"""Deltas are applied by both sides or by neither, and measured with the gradients of the surrounding steps."""
 
 from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from random import Random
 from unittest.mock import patch
@@ -13,16 +14,20 @@ import torch
 
 from peer.averaging import delta as delta_module
 from peer.averaging.delta import Delta, SlicedModel
-from peer.averaging.score import Effect
+from peer.averaging.score import SUSPICIOUS_SCORE, Effect
 from peer.net.memory_network import MemoryHub
 from peer.net.wire.peer_pb2 import Message
 from peer.run.definition import ExchangeConfig
-from tests.averaging.exchange_peer import RUN, ExchangePeer, shared_weights, training, until
+from tests.averaging.exchange_peer import RUN, SHAPES, ExchangePeer, shared_weights, training, until
 from tests.averaging.faulty_stream import FaultyNetwork, FaultyStream
+from tests.support.manual_replica import ManualReplica
 
 pytestmark = pytest.mark.virtual
 
 HONEST = ("ben", "cat", "dan", "fay")
+
+REFILL_S = 20.0
+"""Time in which the token buckets refill. It is shorter than a ban."""
 
 
 def peers(folder: Path, non_iid: bool = False) -> tuple[ExchangePeer, ExchangePeer, list[ExchangePeer]]:
@@ -34,18 +39,99 @@ def peers(folder: Path, non_iid: bool = False) -> tuple[ExchangePeer, ExchangePe
 
 async def exchange(initiator: ExchangePeer, partner: ExchangePeer) -> float:
     """Run one exchange, wait until its delta is applied, and return how far the initiator has moved."""
+    await asyncio.sleep(REFILL_S)
     before = initiator.weights()["w"]
     await initiator.offer_to(partner.name)
     await until(lambda: initiator.is_idle and partner.is_idle)
     return float((initiator.state.weights["w"] - before).norm())
 
 
-async def test_a_partner_with_a_different_model_moves_a_peer_less_than_an_honest_one(tmp_path: Path) -> None:
-    ann, eve, others = peers(tmp_path)
+def garble(peer: ExchangePeer) -> None:
+    """Replace a peer's weights by random ones of the same norm."""
+    peer.state.weights["w"].copy_(torch.randn(48, 32, generator=torch.Generator().manual_seed(0)))
+
+
+@pytest.mark.parametrize("non_iid", [False, True])
+async def test_a_partner_with_a_different_model_is_refused_unless_the_data_differs(
+    tmp_path: Path, non_iid: bool
+) -> None:
+    ann, eve, others = peers(tmp_path, non_iid)
+    garble(eve)
     async with training(ann, eve, *others):
-        honest = max([await exchange(ann, other) for other in others])
-        eve.state.weights["w"].copy_(torch.randn(48, 32, generator=torch.Generator().manual_seed(0)))
-        assert await exchange(ann, eve) < honest
+        assert all([await exchange(ann, other) for other in others])
+        assert [bool(await exchange(ann, eve)), bool(await exchange(eve, ann))] == [non_iid] * 2
+        assert {event["reason"] for event in eve.events("skip")} == (set() if non_iid else {"far"})
+
+
+async def test_the_weighted_mean_is_exact_although_exchanges_are_refused(tmp_path: Path) -> None:
+    """Eve's distance grows through the limit, so that some exchanges are refused by only one of the two sides."""
+    ann, eve, others = peers(tmp_path)
+    everyone = [ann, eve, *others]
+    work_weights = {each.name: 1 + number / 4 for number, each in enumerate(everyone)}
+    generator = torch.Generator().manual_seed(0)
+
+    def weighted_sum() -> torch.Tensor:
+        return torch.stack([work_weights[each.name] * each.state.weights["w"] for each in everyone]).sum(0)
+
+    by_replica = {each.replica: work_weights[each.name] for each in everyone}
+    with patch.object(ManualReplica, "work_weight", property(by_replica.get)):
+        async with training(*everyone):
+            for noise in torch.linspace(0, 1, 10):
+                eve.state.weights["w"] += noise * torch.randn(48, 32, generator=generator)
+                before = weighted_sum()
+                for one, other in pairwise([*everyone, eve, ann]):
+                    await exchange(one, other)
+                torch.testing.assert_close(weighted_sum(), before, rtol=0, atol=1e-4)
+    assert eve.events("exchange")
+    assert {"far"} == {event["reason"] for event in eve.events("skip") if event["outcome"] == "failed"}
+
+
+async def test_a_peer_that_most_partners_refuse_has_strayed_until_its_state_is_replaced(tmp_path: Path) -> None:
+    ann, eve, others = peers(tmp_path)
+    garble(eve)
+    async with training(ann, eve, *others):
+        for one, other in pairwise([ann, *others, ann]):
+            await exchange(one, other)
+        verdicts = []
+        for other in others:
+            await exchange(eve, other)
+            verdicts.append(eve.averager.has_strayed)
+        assert verdicts == [False, False, True, True]
+        assert not any(each.averager.has_strayed for each in (ann, *others))
+        eve.replica.catch_up(ann.state)
+        assert not eve.averager.has_strayed
+        assert all([await exchange(eve, other) for other in others])
+        assert not eve.averager.has_strayed
+
+
+async def test_a_sole_partner_that_turns_to_garbage_stays_refused_and_neither_has_strayed(tmp_path: Path) -> None:
+    ann, eve, _ = peers(tmp_path)
+    async with training(ann, eve):
+        assert await exchange(ann, eve)
+        garble(eve)
+        for _attempt in range(6):
+            assert not await exchange(ann, eve)
+        assert [event["reason"] for event in ann.events("skip")] == ["far"] * 6
+        assert not (ann.averager.has_strayed or eve.averager.has_strayed)
+
+
+@pytest.mark.parametrize("variances", [(1e4, 1e4), (1.0, 1e4)])
+async def test_large_running_statistics_neither_hide_a_difference_nor_cause_refusals(
+    tmp_path: Path, variances: tuple[float, float]
+) -> None:
+    hub = MemoryHub()
+    shapes = {**SHAPES, "norm.running_var": (48, 32)}
+    ann, ben, cat = (ExchangePeer(FaultyNetwork(hub, name), tmp_path, shapes=shapes) for name in ("ann", "ben", "cat"))
+    for each, variance in zip((ann, ben), variances, strict=True):
+        each.state.weights["norm.running_var"].fill_(variance)
+    expected = (ann.weights()["w"] - ben.weights()["w"]).norm() / ann.weights()["w"].norm() / 2**0.5
+    async with training(ann, ben, cat):
+        for _slice in range(2):
+            await exchange(ann, ben)
+    assert not ann.events("skip")
+    assert {event["divergence"] is None for event in ann.events("exchange")} == {False, True}
+    assert max(event["divergence"] or 0 for event in ann.events("exchange")) == pytest.approx(float(expected), rel=0.1)
+    assert ann.state.weights["norm.running_var"].mean() == pytest.approx(sum(variances) / 2)
 
 
 async def test_a_partner_that_keeps_sending_invalid_deltas_is_banned(tmp_path: Path) -> None:
@@ -83,7 +169,7 @@ async def test_the_measured_benefit_is_the_decrease_of_a_quadratic_loss(
 ) -> None:
     ann, eve, _ = peers(tmp_path, non_iid)
     weight, optimum, effects = ann.state.weights["w"], eve.weights()["w"], list[Effect]()
-    ann.averager.trust.record_effect = lambda partner, effect: effects.append(effect)  # type: ignore[method-assign]
+    ann.averager.gate.record_effect = lambda partner, effect: effects.append(effect)  # type: ignore[method-assign]
     ann.replica.optimizer.param_groups[0]["lr"] = 0.0
     serve, ann.replica.queue.serve = ann.replica.queue.serve, lambda: None  # type: ignore[method-assign]
 
@@ -100,7 +186,7 @@ async def test_the_measured_benefit_is_the_decrease_of_a_quadratic_loss(
             step()
         serve()
         after = step()
-        ann.averager._deltas.update_trust()
+        ann.averager._deltas.update_scores()
     decreases = [each.pull * each.sweeps * each.benefit for each in effects]
     assert after < 0.9 * before
     assert [each.is_partial for each in effects] == ([] if non_iid else [not steps_first])
@@ -153,7 +239,7 @@ async def test_a_steady_pull_is_recognized_in_a_model_with_ten_million_parameter
                 ann.replica.queue.serve()
                 step()
                 await until(lambda: ann.is_idle)
-        ann.averager._deltas.update_trust()
+        ann.averager._deltas.update_scores()
     assert len(ann.events("exchange")) == 18
-    assert not ann.averager.trust.is_trusted("eve")
-    assert all(ann.averager.trust.trust(each.name) == 1 for each in others)
+    assert ann.averager.table.get("eve").score.score < -2
+    assert all(ann.averager.table.get(each.name).score.score >= SUSPICIOUS_SCORE for each in others)

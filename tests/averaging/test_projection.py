@@ -10,16 +10,12 @@ import torch
 from torch import Tensor, nn
 
 import peer
-from peer.averaging.clipping import DeltaClipper
 from peer.averaging.codec import directions_bytes
 from peer.averaging.delta import ExchangeLayout, SlicedModel
 from peer.averaging.exchange import Exchange
 from peer.averaging.negotiation import check_answer
 from peer.averaging.open_exchanges import OpenExchanges
-from peer.averaging.partners import PartnerTable
 from peer.averaging.projection import ProjectedBatch, ProjectedModel
-from peer.averaging.score import Effect
-from peer.averaging.trust import PartnerTrust
 from peer.lm.manifest import Manifest
 from peer.net.wire.peer_pb2 import Answer, Message, Offer
 from peer.replica.bases import Bases, as_wide_matrix, basis_shapes, initial_basis
@@ -101,36 +97,23 @@ def test_a_degenerate_basis_cannot_hide_the_size_of_a_delta(fill: bytes) -> None
     assert float(dense(delta, a)["square"].norm()) == pytest.approx(delta.norm, rel=1e-4)
 
 
-def test_an_outlier_within_the_basis_is_clipped_and_does_not_bias_the_divergence() -> None:
+def test_a_difference_within_the_basis_does_not_bias_the_divergence() -> None:
     a, b = models()
-    honest = projected_pair(a, b, slices=(0, 1)).run().deltas[0]
-    clipper = DeltaClipper()
-    clipper.record("ben", honest.norms, honest.layout.sizes, 1.0)
     b["down"] += BASES["down"] @ normal(RANK, 192)
     delta = projected_pair(a, b, slices=(0, 1)).run().deltas[0]
     assert delta.distance == Pair(a, b, slices=[0, 1]).run().deltas[0].distance
-    delta.scale_(clipper.clip(delta.norms, delta.layout.sizes, 1.0))
-    assert dense(delta, a)["down"].norm() < dense(honest, a)["down"].norm()
 
 
-def test_the_two_slopes_add_up_to_the_derivative_along_the_delta() -> None:
+def test_the_slope_is_the_derivative_along_the_slices_of_the_delta() -> None:
     a, b = models()
     delta = projected_pair(a, b, slices=(0, 1)).run().deltas[0]
     sample = delta.take_sample(range(len(delta.layout.batches)))
-    whole = dense(delta, a)
+    dense(delta, a)  # Decoding fills the sample.
+    sliced = dense(Pair(a, b, slices=[0, 1]).run().deltas[0], a)
     for name, weight in a.items():
         weight.grad = weight - b[name]
-    slopes = sample.slope(a), sample.slope(a, is_projected=True)
-    assert min(slopes) > 0
-    assert sum(slopes) == pytest.approx(sum(float((whole[name] * (a[name] - b[name])).sum()) for name in a), rel=1e-4)
-
-
-def test_a_partner_loses_trust_for_harmful_projections_but_not_for_making_none() -> None:
-    trust, random = PartnerTrust(PartnerTable()), Random(0)
-    for step in range(600):
-        for partner, projected in {"ann": 5.0, "ben": 5.0, "cat": 5.0, "plain": 0.0, "eve": -5.0}.items():
-            trust.record_effect(partner, Effect(random.gauss(1, 0.5), 1 / 16, 0.5, step, False, projected))
-    assert trust.distrusted == {"eve"} and trust.trust("plain") == 1
+    expected = sum(float((sliced[name] * (a[name] - b[name])).sum()) for name in a)
+    assert sample.slope(a) == pytest.approx(expected, rel=1e-4)
 
 
 @pytest.mark.parametrize("projections", [[2], [0, 0], [0, 1, 3]])

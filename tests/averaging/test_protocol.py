@@ -202,7 +202,7 @@ def test_an_impossible_acknowledgment_is_refused(ack: Ack) -> None:
 @pytest.mark.parametrize("is_swapped", [False, True])
 def test_a_delta_that_one_side_refuses_is_applied_by_neither(verdicts: list[Refusal | None], is_swapped: bool) -> None:
     remaining = iter(verdicts)
-    pair = Pair(model(1), model(2), check_norm=lambda norm: next(remaining), is_swapped=is_swapped)
+    pair = Pair(model(1), model(2), check_delta=lambda delta: next(remaining), is_swapped=is_swapped)
     with pytest.raises(ProtocolError, match="proportion"):
         pair.run()
     assert ExchangeState.APPLIED not in pair.phases

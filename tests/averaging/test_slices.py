@@ -98,10 +98,3 @@ def test_partners_that_take_turns_each_get_every_slice_in_every_sweep(partners: 
             order.record(partner, slices)
             received[partner] += slices
         assert all(sorted(each) == list(range(MAX_SLICES)) for each in received.values())
-
-
-def test_a_distrusted_partner_gets_other_slices_each_time_but_postpones_none() -> None:
-    order = SliceOrder(4, random.Random(0))
-    order.record("eve", [0, 1], is_trusted=False)
-    assert order.for_partner("eve") == [2, 3, 0, 1]
-    assert order.for_partner("ann") == [0, 1, 2, 3]

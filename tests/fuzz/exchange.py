@@ -37,7 +37,7 @@ def corrupt_exchange(codec: str, number: int, seed: int) -> None:
         payload = message.frame.payload  # keep the length, or it would be refused immediately
         return [Message(frame=Frame(payload=damage(payload, seed)[: len(payload)].ljust(len(payload), b"\x7f")))]
 
-    pair = Pair(model(1), model(2), codec, check_norm=lambda norm: check_norm(norm, MODEL_NORM))
+    pair = Pair(model(1), model(2), codec, check_delta=lambda delta: check_norm(delta.norm, MODEL_NORM))
     pair.run(tamper, FRAME_BYTES)
     deltas = [
         side.delta for side in (pair.initiator, pair.responder) if side.state is ExchangeState.APPLIED and side.delta

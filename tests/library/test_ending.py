@@ -281,7 +281,7 @@ async def test_models_that_start_from_zero_exchange_before_their_first_step(tmp_
 @pytest.mark.slow
 async def test_a_peer_keeps_its_weights_if_a_partner_turns_hostile_in_the_final_averaging(tmp_path: Path) -> None:
     messages = collect_messages()
-    # Eve's pause would otherwise make her so light that clipping alone stops her.
+    # Eve's pause would otherwise make her so light that her deltas have no effect.
     swarm, (ann, eve) = start(tmp_path, "ann eve", replace(RUN, exchange=replace(RUN.exchange, equal_weights=True)))
     ann.options["eval_fn"] = lambda: batch_loss(ann.model, 0)
     eve.may_step = lambda: ann.round < RUN.rounds - 1 or ann.phase == "finishing"

@@ -206,7 +206,7 @@ async def test_a_peer_above_max_speed_is_undercounted_by_all_and_named_with_the_
 
 
 @slow
-async def test_slow_peers_follow_a_server_on_a_language_model_instead_of_clipping_its_deltas(tmp_path: Path) -> None:
+async def test_slow_peers_follow_a_server_on_a_language_model_instead_of_refusing_it(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, tiny_run(rounds=16, inner_steps=None, round_seconds=8.0, exchange=RUN.exchange))
     swarm.step_s |= {"server": 0.16, **dict.fromkeys(("ann", "ben", "cat", "dan"), 4.0)}
     for name in list(swarm.step_s):

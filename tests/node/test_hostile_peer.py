@@ -117,15 +117,15 @@ async def test_two_hundred_idle_streams_from_one_peer_do_not_block_other_exchang
 async def test_a_partner_that_ascends_the_gradient_is_reported_with_the_command_that_blocks_it(tmp_path: Path) -> None:
     run = tiny_run(rounds=100_000)
     run = replace(run, exchange=replace(run.exchange, per_round=16))  # A report takes dozens of sweeps.
-    # The loss has to keep falling. On a plateau, Eve's clipped deltas do no measurable harm.
+    # The loss has to keep falling. On a plateau, Eve's deltas do no measurable harm.
     swarm = MemorySwarm(tmp_path, replace(run, inner=replace(run.inner, lr=5e-4)).sign(ANN))
-    swarm.join("ann")  # With another partner, Ann would avoid Eve long before she has the evidence for a report.
-    await swarm.train(5, "ann")
+    swarm.join("ann")
+    swarm.join("ben")  # Ann compares Eve with him.
+    await swarm.train(5, "ann", "ben")
     swarm.join("eve")
     await swarm.until(lambda: swarm.events("eve", "start"))
-    swarm.node("eve").validator.eval_fn = None  # Eve hides her loss,
+    swarm.node("eve").validator.eval_fn = None  # Eve hides her loss
     swarm.node("eve").replica.state.validation = None
-    swarm.node("eve").averager.trust.trust = lambda partner: 1.0  # type: ignore[method-assign]  # avoids nobody,
     swarm.node("eve").replica.add_delta = lambda delta, factor: None  # type: ignore[method-assign]  # and stays put.
     for weight in swarm.node("eve").replica.state.weights.values():
         weight.register_hook(lambda gradient: -gradient)  # type: ignore[no-untyped-call]

@@ -246,18 +246,6 @@ def test_the_loop_only_brakes_if_the_learning_rate_may_not_grow() -> None:
     assert braked.lr_scale == pytest.approx(0.5, rel=0.01)
 
 
-@pytest.mark.parametrize(
-    ("is_non_iid", "is_normalized", "exponent"), [(True, False, 3 / 16), (True, True, 3 / 4), (False, False, 3 / 4)]
-)
-def test_the_steps_of_sgd_on_different_data_grow_only_by_the_minimum_gain(
-    is_non_iid: bool, is_normalized: bool, exponent: float
-) -> None:
-    conditions = replace(equal_peers(10, run_steps=1e6), is_non_iid=is_non_iid, is_normalized=is_normalized)
-    settings = settle(OuterConfig(), conditions, 0.001)
-    assert settings.gain * settings.lr_scale == pytest.approx(10**exponent) == settings.max_step_scale
-    assert settle(OuterConfig(gain=4), conditions, 0.001).gain == 4
-
-
 @pytest.mark.parametrize(("run_tokens", "expected"), [(1, 4), (2_500, 2), (10_000, 1), (160_000, 0.25)])
 @pytest.mark.parametrize("slowdown", [1, 4])
 def test_the_total_decay_grows_with_the_root_of_the_fastest_peers_work(

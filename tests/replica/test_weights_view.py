@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 
 import pytest
@@ -75,3 +76,9 @@ def test_norm_covers_all_weights_and_is_computed_once_per_round(state: State) ->
     assert view.norm() == pytest.approx(expected, rel=1e-6)
     state.round += 1
     assert view.norm() == pytest.approx(2 * expected, rel=1e-6)
+
+
+@pytest.mark.parametrize(("variance", "expected"), [(1e4, 2.0), (math.inf, math.nan)])
+def test_norm_leaves_out_running_statistics_unless_they_are_not_finite(variance: float, expected: float) -> None:
+    state = State({"w": torch.ones(4), "norm.running_var": torch.full((4,), variance)})
+    assert WeightsView(state, WeightsLock()).norm() == pytest.approx(expected, nan_ok=True)

@@ -44,8 +44,8 @@ def test_an_unusual_honest_peer_is_neither_banned_nor_left_out(case: str, make_s
         swarm.simulate_round(number)
         for peer in swarm.peers:
             assert not any(peer.averager.table.is_banned(partner, world.now_s) for partner in ids)
-            reported |= peer.averager.trust.distrusted
+            reported |= peer.averager.gate.faulty.keys()
     assert sum(each["event"] == "exchange" and each["round"] >= ROUNDS // 2 for each in events) >= 3
-    assert any(unusual.averager.trust.is_trusted(other.network.peer_id) for other in others)
+    assert any(other.network.peer_id not in unusual.averager.gate.faulty for other in others)
     # Unless the run says so, other data cannot be told from an attack. The report names the remedy.
     assert reported <= ({unusual.network.peer_id} if case == "other data" else set())

@@ -27,7 +27,6 @@ from tests.simulation.tiny_world import (
     make_world,
     mean,
     timed,
-    trust_fully,
     weights,
 )
 
@@ -74,7 +73,7 @@ def test_a_delta_is_applied_by_both_sides_once_it_has_arrived(make_swarm: MakeSw
         experiment = make_experiment("peerloom", exchanges, peers=2)
         run = replace(experiment.run, inner=replace(experiment.run.inner, lr=1e-6, weight_decay=0.0))
         run = replace(run, outer=replace(run.outer, lag_rounds=10.0))  # It would follow the rate of exchanges.
-        swarm = trust_fully(make_swarm(make_world(replace(experiment, run=run), Links((Link(latency_s=0.45),) * 2))))
+        swarm = make_swarm(make_world(replace(experiment, run=run), Links((Link(latency_s=0.45),) * 2)))
         swarm.peers[1].start_hooks.append(lambda: shift(swarm.peers[1].replica.state))
         history = []
         for number in range(3):
@@ -122,7 +121,7 @@ def test_a_joiner_downloads_its_donors_weights_and_anchor_in_two_bytes_per_param
 @pytest.mark.slow
 def test_a_joiner_takes_over_the_momentum_and_the_gain_of_the_swarm(make_swarm: MakeSwarm) -> None:
     world = make_world(default_experiment(1000), changes=(Change(0, 2, False), Change(23.5, 2, True)))
-    swarm = trust_fully(make_swarm(world))
+    swarm = make_swarm(world)
     *donors, joiner = swarm.peers
     norms: list[float] = []
     joiner.start_hooks.append(lambda: norms.extend(local_update_norm(peer.replica.state) for peer in swarm.peers))
@@ -170,12 +169,11 @@ def test_lordo_updates_its_basis_in_every_round(make_swarm: MakeSwarm) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_defended", [False, True])
-def test_the_final_averaging_ends_on_one_model(is_defended: bool, make_swarm: MakeSwarm) -> None:
-    """That model is the mean, unless a peer has clipped a delta or applied only part of it."""
+def test_the_final_averaging_ends_on_one_model(make_swarm: MakeSwarm) -> None:
+    """That model is the mean."""
     experiment = default_experiment(2)
     world = make_world(replace(experiment, run=replace(experiment.run, inner_steps=8)))
-    swarm = make_swarm(world) if is_defended else trust_fully(make_swarm(world))
+    swarm = make_swarm(world)
     swarm.simulate_round(1)
     before = weights(world)
     middle = mean(before)
@@ -187,7 +185,7 @@ def test_the_final_averaging_ends_on_one_model(is_defended: bool, make_swarm: Ma
     assert relative_distance(after[0], after[1]) + relative_distance(after[1], after[2]) < 0.2 * (
         relative_distance(before[0], before[1]) + relative_distance(before[1], before[2])
     )
-    for peer in [] if is_defended else after:
+    for peer in after:
         assert_close(peer, middle, atol=0.05 * distance)
 
 

@@ -28,7 +28,6 @@ from tests.simulation.tiny_world import (
     make_experiment,
     make_world,
     timed,
-    trust_fully,
     weights,
 )
 from tests.support.tensors import Pair, normal
@@ -51,7 +50,7 @@ def test_late_lossy_and_concurrent_exchanges_preserve_the_weighted_mean(
     exchange = replace(experiment.run.exchange, equal_weights=equal_weights)
     run = replace(experiment.run, exchange=exchange, inner=replace(experiment.run.inner, lr=3e-4))
     world = make_world(replace(experiment, run=run), Links(tuple(Link(step_s=each) for each in steps_s)))
-    swarm = trust_fully(make_swarm(world))
+    swarm = make_swarm(world)
     swarm.simulate_round(1)
     for peer in swarm.peers:
         peer.network.connection = Connection(latency_s=0.1)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from typing import Any, Literal
 
 import numpy as np
@@ -21,7 +20,7 @@ from peer.run.schedule import lr_factor
 from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change, Links
 from peer.simulation.virtual_peers import MIN_SHARDS, World
-from peer.simulation.virtual_swarm import SwarmPeer, VirtualSwarm
+from peer.simulation.virtual_swarm import VirtualSwarm
 
 CPU = torch.device("cpu")
 PEERS, STEPS = 4, 3
@@ -71,19 +70,6 @@ def timed(experiment: Experiment, rounds: int, round_seconds: float) -> Experime
     return replace(
         experiment, run=replace(experiment.run, rounds=rounds, round_seconds=round_seconds, inner_steps=None)
     )
-
-
-def trust_fully(swarm: VirtualSwarm) -> VirtualSwarm:
-    """Make all peers apply every delta in full. `TOKENS` is noise, so their scores would otherwise be random."""
-
-    def trust(peer: SwarmPeer) -> None:
-        averager = peer.averager
-        averager.trust.trust = lambda partner: 1.0  # type: ignore[method-assign]
-        averager._deltas._clipper.clip = lambda rms, *_: dict.fromkeys(rms, 1.0)  # type: ignore[method-assign]
-
-    for peer in swarm.peers:
-        peer.start_hooks.append(partial(trust, peer))
-    return swarm
 
 
 class PlainPeer:

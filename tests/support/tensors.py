@@ -46,7 +46,7 @@ class Pair:
         codec: str = "modulo",
         slices: Sequence[int] | None = None,
         seed: int = 0,
-        check_norm: Callable[[float], Refusal | None] = lambda norm: None,
+        check_delta: Callable[[Delta], Refusal | None] = lambda delta: None,
         is_swapped: bool = False,
         one_bit: bool = False,
     ) -> None:
@@ -54,8 +54,8 @@ class Pair:
         self.b = b
         model = SlicedModel(shapes_of(a), codec)
         self.layout = model.layout(range(model.count) if slices is None else slices, one_bit)
-        self.initiator = ExchangeProtocol(True, self.layout, seed.to_bytes(16), check_norm, is_swapped)
-        self.responder = ExchangeProtocol(False, self.layout, seed.to_bytes(16), check_norm, is_swapped)
+        self.initiator = ExchangeProtocol(True, self.layout, seed.to_bytes(16), check_delta, is_swapped)
+        self.responder = ExchangeProtocol(False, self.layout, seed.to_bytes(16), check_delta, is_swapped)
 
     @property
     def phases(self) -> tuple[ExchangeState, ExchangeState]:

@@ -1,0 +1,144 @@
+"""A partner is refused only if it is clearly worse than the other partners."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from random import Random
+
+import pytest
+
+from peer.averaging.gate import FIRST_REFUSAL_ROUNDS, FROZEN_ROUNDS, MAX_RATIO, MIN_FAR_DIVERGENCE, Gate
+from peer.averaging.partners import PartnerTable
+from peer.averaging.score import Effect
+
+HEALTHY = ("ben", "cat", "dan", "fay", "gus")
+
+NOISE = 2.0
+"""Standard deviation of a measurement relative to a healthy partner's benefit, as in the simulator."""
+
+
+# ---------------------------------------------------------------- distance
+
+
+def gate_with(**divergences: Mapping[str, float]) -> Gate:
+    """Return a gate that has seen one delta of each partner."""
+    gate = Gate(PartnerTable())
+    for partner, each in divergences.items():
+        gate.record_divergences(partner, each, is_far=False)
+    return gate
+
+
+@pytest.mark.parametrize(
+    ("others", "weight_ratio", "expected"),
+    [
+        pytest.param([], 1, MIN_FAR_DIVERGENCE, id="no partner yet"),
+        pytest.param([0.001] * 3, 1, MIN_FAR_DIVERGENCE, id="close partners"),
+        pytest.param([0.2, 0.2, 0.2, 1.0, 1.0], 1, MAX_RATIO * 0.2, id="a far minority"),
+        pytest.param([0.0, 0.8, 0.8], 1, MAX_RATIO * 0.8, id="most are far"),
+        pytest.param([0.2] * 3, 4, 2 * MAX_RATIO * 0.2, id="a fast partner"),
+        pytest.param([0.2] * 3, 1 / 4, 2 * MAX_RATIO * 0.2, id="a slow partner"),
+    ],
+)
+def test_the_limit_follows_the_median_of_the_others(others: list[float], weight_ratio: float, expected: float) -> None:
+    gate = gate_with(**{name: {"w": each} for name, each in zip(HEALTHY, others, strict=False)})
+    assert gate.max_divergence("eve", {"w": 1}, weight_ratio, is_sole=False) == pytest.approx(expected)
+
+
+def test_a_tensor_that_diverges_with_all_partners_is_still_averaged() -> None:
+    gate = gate_with(**{name: {"w": 0.1, "bias": 2.0} for name in HEALTHY})
+    assert (
+        gate.max_divergence("ben", {"w": 1}, 1, is_sole=False)
+        < 1
+        < 2
+        < gate.max_divergence("ben", {"bias": 1}, 1, False)
+    )
+
+
+def test_the_first_delta_of_a_sole_partner_has_no_limit() -> None:
+    """Models that start from zeros have a divergence of about 1."""
+    assert gate_with().max_divergence("ben", {"w": 1}, 1, is_sole=True) == math.inf
+
+
+def test_a_close_partner_sets_the_limit_only_until_it_leaves() -> None:
+    gate = gate_with(ben={"w": 0.01}, cat={"w": 0.5})
+    assert gate.max_divergence("cat", {"w": 1}, 1, is_sole=False) < 0.5
+    gate.advance(0, 0, absent={"ben"})
+    assert gate.max_divergence("cat", {"w": 1}, 1, is_sole=True) > 0.5
+
+
+# ---------------------------------------------------------------- harm
+
+
+def exchange(gate: Gate, benefits: Mapping[str, float], rounds: range, steps_per_round: int = 16) -> dict[str, float]:
+    """Let each partner offer four deltas per round, and return the fraction of them that is refused."""
+    random = Random(0)
+    refused = dict.fromkeys(benefits, 0.0)
+    for round in rounds:
+        gate.advance(round, 0, set())
+        for partner, benefit in 4 * list(benefits.items()):
+            if gate.is_harmful(partner):
+                refused[partner] += 1 / (4 * len(rounds))
+            else:
+                gate.record_divergences(partner, {}, is_far=False)
+                measured = random.gauss(benefit, NOISE * abs(benefits["ben"]))
+                gate.record_effect(partner, Effect(measured, 1 / 8, 0.5, round * steps_per_round))
+    return refused
+
+
+def test_a_harmful_partner_is_refused_nearly_all_the_time_and_nobody_else_is() -> None:
+    refused = exchange(gate := Gate(PartnerTable()), dict.fromkeys(HEALTHY, 1.0) | {"eve": -1.5}, range(200))
+    assert refused.pop("eve") > 0.9
+    assert not any(refused.values())
+    assert gate.faulty == {"eve": "harmful"}
+
+
+def test_a_partner_that_has_recovered_is_accepted_again() -> None:
+    gate = Gate(PartnerTable())
+    assert exchange(gate, dict.fromkeys(HEALTHY, 1.0) | {"eve": -4.0}, range(FIRST_REFUSAL_ROUNDS))["eve"]
+    refused = exchange(gate, dict.fromkeys((*HEALTHY, "eve"), 1.0), range(FIRST_REFUSAL_ROUNDS, 100))
+    assert refused["eve"] < 0.1 and not gate.faulty
+
+
+@pytest.mark.parametrize(
+    "benefits",
+    [
+        pytest.param(dict.fromkeys(HEALTHY, -1.0) | {"eve": -3.0}, id="all partners raise the loss"),
+        pytest.param({"ben": -1.0}, id="a sole partner"),
+        pytest.param(dict.fromkeys(HEALTHY, 1e-6) | {"eve": -5e-5}, id="negligibly worse"),
+    ],
+)
+def test_nobody_is_refused_without_a_clear_difference(benefits: dict[str, float]) -> None:
+    assert not any(exchange(Gate(PartnerTable()), benefits, range(200)).values())
+
+
+def test_a_partner_that_is_behind_for_a_few_steps_is_not_refused() -> None:
+    benefits = dict.fromkeys(HEALTHY, 1.0) | {"late": -4.0}
+    assert not exchange(Gate(PartnerTable()), benefits, range(20), steps_per_round=1)["late"]
+
+
+def test_a_partner_that_is_known_to_trail_is_not_refused() -> None:
+    gate = Gate(PartnerTable())
+    gate.trailing = {"thin"}
+    assert not exchange(gate, dict.fromkeys(HEALTHY, 1.0) | {"thin": -4.0}, range(50))["thin"]
+
+
+def test_a_refusal_is_forgotten_after_a_night_without_contact() -> None:
+    gate = Gate(table := PartnerTable())
+    exchange(gate, dict.fromkeys(HEALTHY, 1.0) | {"eve": -4.0}, range(FIRST_REFUSAL_ROUNDS))
+    assert gate.faulty
+    table.advance(8 * 3600)
+    assert not gate.faulty
+
+
+# ---------------------------------------------------------------- frozen weights
+
+
+@pytest.mark.parametrize(("movement", "norm", "is_frozen"), [(0.01, 5.0, True), (0.01, 5.1, False), (1e-6, 5.0, False)])
+def test_weights_are_frozen_if_a_delta_has_not_changed_them(movement: float, norm: float, is_frozen: bool) -> None:
+    gate = Gate(PartnerTable())
+    for round in range(FROZEN_ROUNDS):
+        assert not gate.is_frozen(5.0)
+        gate.record_movement(5.0, movement)
+        gate.advance(round + 1, 0, set())
+    assert gate.is_frozen(norm) == is_frozen

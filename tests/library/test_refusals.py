@@ -1,0 +1,229 @@
+"""Whole swarms of scripts: healthy members are hardly ever refused, and faulty ones are refused and named."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+import peer
+from peer.averaging.gate import STRAY_REASONS
+from peer.net.memory_network import Connection, MemoryNetwork
+from peer.node.components import Components
+from peer.system import runtime
+from tests.support.memory_swarm import MemorySwarm
+from tests.support.script import Script, flatten, take_step
+
+pytestmark = [pytest.mark.virtual, pytest.mark.slow]
+
+RUN = peer.Run("refusals", rounds=20, round_seconds=16, exchange=peer.ExchangeConfig(per_round=12))
+NAMES = ("ann", "ben", "cat", "dan", "fay", "gus", "hal", "ida")
+FEATURES = 32
+TEACHER = torch.randn(FEATURES, 16, generator=torch.Generator().manual_seed(0)) / 4
+
+
+def regression_loss(model: nn.Module, seed: int, size: int = 16) -> Tensor:
+    """Return the error of a model in imitating a noisy teacher, on a batch that the seed determines."""
+    generator = torch.Generator().manual_seed(seed)
+    inputs = torch.randn(size, FEATURES, generator=generator)
+    targets = (inputs @ TEACHER).sin() + 0.5 * torch.randn(size, 16, generator=generator)
+    return nn.functional.mse_loss(model(inputs), targets)
+
+
+class Learner(Script):
+    """A script that trains a small network.
+
+    Attributes:
+        steps_per_batch: Number of consecutive steps on the same batch.
+        after_step: Function that is called after each step.
+    """
+
+    def __init__(self, swarm: MemorySwarm, name: str, step_s: float = 1.0, up_bits_per_s: float = 20e6) -> None:
+        super().__init__(swarm, name, network=MemoryNetwork(swarm.hub, name, Connection(up_bits_per_s, 100e6, 0.02)))
+        torch.manual_seed(0)
+        self.model = nn.Sequential(nn.Linear(FEATURES, 256), nn.Tanh(), nn.Linear(256, 16))
+        self.loss_of = regression_loss
+        self.step_s = step_s
+        self.steps_per_batch = 1
+        self.after_step: Callable[[], object] = lambda: None
+
+    @property
+    def node(self) -> Components:
+        """The internals of the peer."""
+        return self._world.node(self.name)
+
+    def create_optimizer(self) -> torch.optim.Optimizer:
+        """Return the inner optimizer."""
+        return torch.optim.AdamW(self.model.parameters(), lr=0.003)
+
+    def main(self) -> bool:
+        opt = peer.Optimizer(self.swarm, self.model, self.create_optimizer())
+        while not opt.finished:
+            runtime.sleep(self.step_s)
+            take_step(self.model, opt, self.loss_of(self.model, self.seed + self.steps // self.steps_per_batch))
+            self.steps += 1
+            self.after_step()
+        return opt.finish()
+
+
+def named_by(scripts: Sequence[Script]) -> set[str]:
+    """Return the peers that the scripts' alarms have named."""
+    details = " ".join(alarm["detail"] for each in scripts for alarm in each.alarms("distrust"))
+    return set(re.findall(r"peer (\w+) is distrusted", details))
+
+
+async def assert_hardly_any_refusals(swarm: MemorySwarm, scripts: Sequence[Script]) -> None:
+    verdicts = await swarm.end()
+    applied = sum(len(each.events("exchange")) for each in scripts)
+    refused = sum(skip["reason"] in STRAY_REASONS for each in scripts for skip in each.events("skip"))
+    print(
+        "RATE",
+        refused,
+        applied,
+        sum(e["slices"] for e in scripts[0].events("exchange")) / 16,
+        max(e["divergence"] for s in scripts for e in s.events("exchange")),
+    )
+    assert refused < 0.02 * (applied + refused)
+    assert not named_by(scripts)
+    assert all(verdicts.values())
+
+
+# ---------------------------------------------------------------- healthy swarms
+
+
+async def test_a_swarm_with_few_sweeps_refuses_hardly_any_exchanges(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, replace(RUN, peers=8, exchange=peer.ExchangeConfig(per_round=1)))
+    scripts = [Learner(swarm, name) for name in NAMES]
+    await scripts[0].reach(RUN.rounds)
+    slices = sum(event["slices"] for each in scripts for event in each.events("exchange"))
+    assert slices / len(scripts) < 12 * scripts[0].node.averager.pacer.slices
+    await assert_hardly_any_refusals(swarm, scripts)
+
+
+@pytest.mark.parametrize("step_s", [(0.1, 3, 3, 3, 3), (0.2, 0.5, 1, 1, 1, 2, 4, 8)], ids=["server", "all unequal"])
+async def test_a_swarm_with_a_fast_server_refuses_hardly_any_exchanges(tmp_path: Path, step_s: Sequence[float]) -> None:
+    swarm = MemorySwarm(tmp_path, replace(RUN, peers=len(step_s)))
+    await assert_hardly_any_refusals(swarm, [Learner(swarm, *each) for each in zip(NAMES, step_s, strict=False)])
+
+
+async def test_a_swarm_with_thin_connections_refuses_hardly_any_exchanges(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, replace(RUN, peers=6))
+    rates = (20e6, 20e6, 20e6, 20e6, 20e3, 5e3)
+    scripts = [Learner(swarm, name, up_bits_per_s=rate) for name, rate in zip(NAMES, rates, strict=False)]
+    await assert_hardly_any_refusals(swarm, scripts)
+
+
+@pytest.mark.parametrize("peers", [2, 3, 6])
+async def test_a_swarm_that_takes_many_steps_on_each_batch_refuses_hardly_any_exchanges(
+    tmp_path: Path, peers: int
+) -> None:
+    """As in PPO, a peer's own weights fit its current batch better than those of any partner."""
+    swarm = MemorySwarm(tmp_path, replace(RUN, peers=peers))
+    scripts = [Learner(swarm, name) for name in NAMES[:peers]]
+    for each in scripts:
+        each.steps_per_batch = 16
+    await assert_hardly_any_refusals(swarm, scripts)
+
+
+class Friend(Learner):
+    """A script whose weights are pulled toward a target of its own, with SGD."""
+
+    def __init__(self, swarm: MemorySwarm, name: str, target: Tensor) -> None:
+        super().__init__(swarm, name)
+        self.loss_of = lambda model, seed: sum_of_squares(model, target) / 2
+
+    def create_optimizer(self) -> torch.optim.Optimizer:
+        return torch.optim.SGD(self.model.parameters(), lr=0.02)
+
+
+def sum_of_squares(model: nn.Module, target: Tensor) -> Tensor:
+    return (nn.utils.parameters_to_vector(model.parameters()) - target).square().sum()
+
+
+async def test_the_friend_whose_data_differs_has_a_fair_share_of_the_model(tmp_path: Path) -> None:
+    """The optimum is the mean of the three targets, so each has a share of one third."""
+    swarm = MemorySwarm(tmp_path, replace(RUN, peers=3, exchange=replace(RUN.exchange, non_iid=True)))
+    common, other, noise = 0.1 * torch.randn(3, 12_560, generator=torch.Generator().manual_seed(0))
+    targets = {"ann": common + noise / 20, "ben": common - noise / 20, "cat": other}
+    scripts = [Friend(swarm, name, target) for name, target in targets.items()]
+    await assert_hardly_any_refusals(swarm, scripts)
+    share = (scripts[0].weights - common) @ (other - common) / (other - common).square().sum()
+    print("SHARE", share)
+    assert 0.3 <= share <= 0.37
+
+
+# ---------------------------------------------------------------- faulty members
+
+
+def overwrite(script: Learner, weights: Callable[[], Tensor]) -> None:
+    """Make a fault overwrite the weights after each step."""
+
+    def write() -> None:
+        sizes = [each.numel() for each in script.model.parameters()]
+        for parameter, values in zip(script.model.parameters(), weights().split(sizes), strict=True):
+            parameter.detach().copy_(values.view_as(parameter))
+
+    script.after_step = write
+
+
+def send_nan(script: Learner, initial: Tensor) -> None:
+    """A peer notices NaN in its own weights by itself, so this fault corrupts only what it sends."""
+    view = script.node.averager.view
+    read = view.read
+    view.norm = lambda recompute=False: float(initial.norm())  # type: ignore[method-assign]
+    view.read = lambda function: read(function) * torch.nan  # type: ignore[method-assign]
+
+
+def hold_garbage(script: Learner, initial: Tensor) -> None:
+    overwrite(script, lambda: initial.std() * torch.randn_like(initial))
+
+
+def return_to_stale_weights(script: Learner, initial: Tensor) -> None:
+    overwrite(script, lambda: initial + 1e-3 * torch.randn_like(initial))  # They are not frozen.
+
+
+def freeze_weights(script: Learner, initial: Tensor) -> None:
+    weights = flatten(script.model)
+    overwrite(script, lambda: weights)
+
+
+def ascend_gradient(script: Learner, initial: Tensor) -> None:
+    script.loss_of = lambda model, seed: -regression_loss(model, seed)
+
+
+@pytest.mark.parametrize("fault", [send_nan, hold_garbage, return_to_stale_weights, freeze_weights, ascend_gradient])
+async def test_a_faulty_member_is_refused_and_named(tmp_path: Path, fault: Callable[[Learner, Tensor], None]) -> None:
+    swarm = MemorySwarm(tmp_path, replace(RUN, peers=5))
+    *healthy, eve = (Learner(swarm, name) for name in (*NAMES[:4], "eve"))
+    initial = flatten(eve.model)
+    await eve.reach(1)
+    fault(eve, initial)
+    strayed = set[str]()
+
+    def watch() -> bool:
+        strayed.update(each.name for each in healthy if each.node.averager.has_strayed)
+        return healthy[0].round >= RUN.rounds - 1
+
+    await swarm.until(watch)
+    late = [event["partner"] for each in healthy for event in each.events("exchange") if event["round"] >= 10]
+    loss = regression_loss(healthy[0].model, 0, size=4096).item()
+    print(
+        "FAULT",
+        fault.__name__,
+        [named_by([e]) for e in healthy],
+        late.count("eve"),
+        len(late),
+        loss,
+        strayed,
+        eve.node.averager.has_strayed,
+        [[(a["detail"][24:50]) for a in e.alarms("distrust")] for e in healthy],
+    )
+    await swarm.stop()
+    assert named_by(healthy) == {"eve"}
+    assert late.count("eve") < 0.1 * len(late)  # An equal partner has 25%.
+    assert not strayed
