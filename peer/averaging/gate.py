@@ -32,22 +32,18 @@ The step size holds the divergence of healthy peers at `peer.replica.outer_rule.
 range, their distances differ widely, because their speeds and connections do.
 """
 
-MIN_BENEFIT_RATIO = 0.5
-"""The benefit that is expected of a partner, relative to that of the median partner.
-
-If the median is not positive, nothing is expected. All deltas raise the measured loss if a peer takes many steps on one
-batch, for example, because its own weights then fit that batch best.
-"""
-
 FIRST_REFUSAL_ROUNDS = 8
-"""Number of rounds for which a harmful partner is refused. It doubles each time that the partner is found harmful."""
+"""Number of rounds for which a harmful partner is refused. It doubles if the partner is then still harmful."""
 
 FROZEN_ROUNDS = 2
 MIN_MOVEMENT = 1e-3
 """Weights are frozen if their norm is the same this many rounds after a delta of at least this relative size."""
 
-FAR_DELTAS_UNTIL_NAMED = 3
-"""Number of consecutive far deltas after which a partner is reported to the user."""
+FAR_DELTAS_UNTIL_NAMED, TIMES_HARMFUL_UNTIL_NAMED = 3, 2
+"""A partner is reported to the user once it has been found far, or harmful, this many times in a row.
+
+A single refusal can be chance, and costs a healthy partner little, because it has other neighbors.
+"""
 
 RECENT_EXCHANGES = 32
 """Number of recent exchanges whose partners are compared with each other."""
@@ -128,11 +124,15 @@ class Gate:
             return
         others = [each.score.mean_benefit for each in self._find_others(partner) if each.score.sweeps]
         typical = median_low(others or [0.0])
-        row.score.add(effect, MIN_BENEFIT_RATIO * typical if typical > 0 else None)
+        # If most partners raise the loss, that says nothing about them. A peer that takes many steps on one batch, for
+        # example, fits that batch better than any partner does.
+        row.score.add(effect, typical if typical > 0 else None)
         if row.score.is_harmful(effect.step):
             row.harmful_rounds = range(self._round, self._round + (FIRST_REFUSAL_ROUNDS << row.times_harmful))
             row.times_harmful += 1
             row.score.excess /= 2  # Afterward, a few harmful deltas suffice to refuse the partner again.
+        elif row.score.score > 0:
+            row.times_harmful = 0
 
     def is_harmful(self, partner: str) -> bool:
         """Return whether a partner is currently refused because of the effect of its deltas."""
@@ -161,7 +161,7 @@ class Gate:
         for name, row in self._table.items():
             if row.is_frozen:
                 reasons[name] = "frozen"
-            elif self.is_harmful(name):
+            elif row.times_harmful >= TIMES_HARMFUL_UNTIL_NAMED:
                 reasons[name] = "harmful"
             elif row.far_deltas >= FAR_DELTAS_UNTIL_NAMED:
                 reasons[name] = "far"

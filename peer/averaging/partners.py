@@ -84,7 +84,7 @@ class Partner:
         far_deltas: Number of its latest deltas that this peer has refused as too far (see `peer.averaging.gate`).
         is_frozen: Whether it has reported that its weights are frozen, and has completed no exchange since.
         score: The measured effect of its deltas.
-        times_harmful: How often it has been found harmful.
+        times_harmful: How often it has been found harmful since its score was last positive.
         harmful_rounds: The rounds in which it is refused for that reason.
         last_exchange: The 1-based index of the last exchange with it, or 0 if there was none.
         waiting_since: Number of exchanges that this peer had completed when the partner first became a neighbor.

@@ -7,7 +7,7 @@ gradients of the inner steps just before and just after δ is applied:
 
 This needs no validation set and no additional forward pass. Averaging with a healthy partner removes noise from the
 weights, so it has a positive benefit. A partner's *score* is the z-statistic Σx / √Σx² of its recent deltas, where x is
-the benefit minus what the other partners lead this peer to expect.
+the benefit minus that of the median other partner.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ The score measures how consistent an effect is, and not how large it is. Without
 converged model is consistently worse by a millionth would look faulty.
 """
 
-SUSPICIOUS_SCORE, HARMFUL_SCORE = -1.0, -2.5
+SUSPICIOUS_SCORE, HARMFUL_SCORE = -1.0, -2.0
 MIN_SUSPICIOUS_STEPS = 32
 """A harmful partner's score is below `HARMFUL_SCORE`, and has been below `SUSPICIOUS_SCORE` for this many steps.
 
