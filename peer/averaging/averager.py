@@ -656,7 +656,7 @@ class Averager:
         """Whether this peer and most of its recent partners refuse each other as far, harmful or frozen.
 
         Averaging cannot bring such a peer back, so it has to download the state. The evidence is dropped whenever
-        `ReplicaStatus.revision` changes. With a sole partner, there is no majority, and the result is always False.
+        `ReplicaStatus.revision` changes. With a sole partner, the result is the same on both sides.
         """
         return self.gate.has_strayed(self._replica.status.revision, len(self._members.live))
 

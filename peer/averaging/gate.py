@@ -49,7 +49,7 @@ RECENT_EXCHANGES = 32
 """Number of recent exchanges whose partners are compared with each other."""
 
 MIN_REFUSING = 3
-"""Number of partners that must disagree with a peer before it has strayed. In a swarm of three, two suffice."""
+"""Number of partners that must disagree with a peer before it has strayed, unless the swarm has fewer."""
 
 STRAY_REASONS = ("far", "frozen", "harmful", "proportion")
 """The reasons for a refusal which show that one of the two peers has strayed."""
@@ -177,7 +177,7 @@ class Gate:
         """Return whether the latest exchanges with most recent partners have been refused, in the given revision."""
         latest = dict(self._outcomes) if revision == self._revision else {}
         refusing = sum(latest.values())
-        return refusing >= max(2, min(MIN_REFUSING, other_peers)) and 2 * refusing > len(latest)
+        return refusing >= min(MIN_REFUSING, other_peers) and 2 * refusing > len(latest)
 
     def _find_others(self, partner: str) -> list[Partner]:
         return [self._table.get(each) for each in set(self._recent) - {partner}]

@@ -44,19 +44,6 @@ SLOW_SEEDS = {*HONEST_SEEDS[:100], 111, 135, *DISHONEST_SEEDS[:18], *AUXILIARY_S
 PLAIN_SEEDS = [794, 850, 997, 1395, 1434, 1438, 1666, 1755, 2407, 3069, 3168, 3505, 3720, 4261]
 """Seeds of `generate_plain` that have found bugs that no earlier seed finds."""
 
-KNOWN_FAILURES = {
-    77: "a joiner takes some blocks from a donor that is 80 times slower than the other, and still trails it",
-    116: "a slow peer holds traces of deltas that were clipped too much to count",
-    138: "a returning peer's evaluation outlasts the rest of the run, so it ends unconfirmed",
-    177: "a joiner takes some blocks from a donor that still trails the other, as in seed 77",
-    188: "a joiner's evaluation outlasts the rest of the run, so it ends unconfirmed",
-    192: "a joiner's evaluation outlasts the rest of the run, so it ends unconfirmed",
-    197: "a peer makes its weights final while a paused one is away, and ends unconfirmed",
-    233: "a joiner's evaluation outlasts the rest of the run, so it ends unconfirmed",
-    255: "with non_iid, the first final model replaces a later one that has more work, and the peer is told so",
-    200_011: "a peer holds traces of a delta that was clipped too much to count, as in seed 116",
-}
-
 MIN_APPLIED = {
     "reported_models_are_equal": 13,
     "cut_off_peers_report_no_success": 0,
@@ -77,7 +64,11 @@ MIN_APPLIED = {
     "nothing_is_left_behind": 18,
     "exceptions_are_expected": 18,
     "exceptions_are_seen": 2,
-    "intruders_decide_nothing": 2,
+    "replaced_models_have_a_copy": 1,
+    "final_models_cost_no_work": 1,
+    "spent_budgets_stay_spent": 1,
+    "a_rollback_undoes_an_intrusion": 2,
+    "the_log_names_an_intruder": 1,
 }
 """The number of fast seeds in which each invariant must have something to check. A 0 has a scripted history below."""
 
@@ -91,8 +82,6 @@ def examine(seed: int) -> tuple[list[Violation], set[str]]:
 def tier(seed: int) -> list[pytest.MarkDecorator]:
     if seed in FAST_SEEDS:
         return []
-    if seed in KNOWN_FAILURES:
-        return [pytest.mark.long, pytest.mark.xfail(strict=True, reason=KNOWN_FAILURES[seed])]
     return [pytest.mark.slow if seed in SLOW_SEEDS else pytest.mark.long]
 
 
@@ -106,8 +95,9 @@ def tier(seed: int) -> list[pytest.MarkDecorator]:
 def test_the_invariants_hold(seed: int) -> None:
     violations, applied = examine(seed)
     assert not violations, f"seed {seed} has failed; replay it with: python -m tests.histories {seed}"
-    assert seed not in DISHONEST_SEEDS or "intruders_decide_nothing" in applied
-    assert seed not in LARGE_SEEDS or {"reported_models_are_equal", "remaining_peers_agree"} <= applied
+    assert seed not in DISHONEST_SEEDS or "a_rollback_undoes_an_intrusion" in applied
+    is_large = seed in LARGE_SEEDS and generate(seed).is_honest
+    assert not is_large or {"reported_models_are_equal", "remaining_peers_agree"} <= applied
 
 
 @pytest.mark.slow
@@ -152,7 +142,7 @@ def test_each_invariant_applies_often_enough() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("mutation", MUTATIONS + DISHONEST_MUTATIONS, ids=lambda mutation: mutation.__name__)
 def test_the_ordinary_seeds_find_a_bug_that_is_put_back(mutation: Mutation) -> None:
-    seeds = DISHONEST_SEEDS if mutation in DISHONEST_MUTATIONS else sorted({*HONEST_SEEDS} - KNOWN_FAILURES.keys())
+    seeds = DISHONEST_SEEDS if mutation in DISHONEST_MUTATIONS else HONEST_SEEDS
     with mutation():
         seed = next((seed for seed in seeds if check(run_history(generate(seed)))), None)
     assert seed is not None

@@ -62,7 +62,7 @@ class Learner(Script):
         return torch.optim.AdamW(self.model.parameters(), lr=0.003)
 
     def main(self) -> bool:
-        opt = peer.Optimizer(self.swarm, self.model, self.create_optimizer())
+        opt = peer.Optimizer(self.swarm, self.model, self.create_optimizer(), **self.options)
         while not opt.finished:
             runtime.sleep(self.step_s)
             take_step(self.model, opt, self.loss_of(self.model, self.seed + self.steps // self.steps_per_batch))

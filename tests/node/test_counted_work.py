@@ -200,3 +200,16 @@ async def test_slow_peers_follow_a_server_on_a_language_model_instead_of_refusin
     assert {each.verdict for each in (await swarm.end()).values()} == {"one-model"}
     best = min(each["loss"] for each in swarm.events("server", "validation"))
     assert swarm.events("ann", "validation")[-1]["loss"] < 1.03 * best and not alarms_of(swarm)
+
+
+@pytest.mark.slow
+async def test_a_peer_with_more_work_keeps_it_after_the_end_and_is_told_how_to_extend_the_run(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, replace(RUN, rounds=20))
+    server = Worker(swarm, "server", 100)
+    await server.reach(10)
+    await server.stop()
+    assert await Worker(swarm, "laptop").result
+    swarm.messages.clear()
+    server = Worker(swarm, "server", 100)
+    assert not await server.result and not server.adoptions and server.count >= 3000
+    assert any("--rounds 21" in each for each in swarm.messages)

@@ -21,16 +21,9 @@ MIN_CASES = {
 }
 """For each seed, the number of situations to which each of the `INVARIANTS` must apply."""
 
-KNOWN_FAILURES = {1008: "a returning peer's work spreads late, above all to one whose steps outlast two rounds"}
 
-
-def tier(seed: int) -> list[pytest.MarkDecorator]:
-    if seed in KNOWN_FAILURES:
-        return [pytest.mark.long, pytest.mark.xfail(strict=True, reason=KNOWN_FAILURES[seed])]
-    return [pytest.mark.slow]
-
-
-@pytest.mark.parametrize("seed", [pytest.param(each, marks=tier(each)) for each in MIN_CASES])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", MIN_CASES)
 def test_a_week_loses_no_work(seed: int) -> None:
     week = generate(seed)
     result = judge(run_week(week))

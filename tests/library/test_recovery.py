@@ -1,0 +1,42 @@
+"""A peer that has really strayed gets the swarm's model back, and costs the others nothing."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.library.test_refusals import NAMES, RUN, Learner, regression_loss
+from tests.support.memory_swarm import MemorySwarm
+
+pytestmark = [pytest.mark.virtual, pytest.mark.slow]
+
+
+def scramble(script: Learner) -> None:
+    for parameter in script.model.parameters():
+        parameter.detach().normal_(std=float(parameter.detach().std()))
+
+
+def adoptions(script: Learner) -> list[str]:
+    return [each["reason"] for each in script.events("state-decision") if each["replaced"]]
+
+
+@pytest.mark.parametrize(
+    ("peers", "can_measure", "reason"), [(4, False, "strayed"), (4, True, "strayed"), (2, True, "rejected")]
+)
+async def test_a_peer_whose_weights_were_scrambled_downloads_those_of_the_others(
+    tmp_path: Path, peers: int, can_measure: bool, reason: str
+) -> None:
+    swarm = MemorySwarm(tmp_path, replace(RUN, rounds=12, peers=peers))
+    *healthy, eve = scripts = [Learner(swarm, name) for name in NAMES[:peers]]
+    for each in scripts if can_measure else ():
+        each.options["eval_fn"] = lambda model=each.model: regression_loss(model, 0, size=256)
+    await eve.reach(6)
+    with torch.no_grad():
+        before = regression_loss(eve.model, 1, size=4096)
+    scramble(eve)
+    assert all((await swarm.end()).values())
+    assert adoptions(eve) == [reason] and not any(map(adoptions, healthy))
+    assert regression_loss(eve.model, 1, size=4096) < before
