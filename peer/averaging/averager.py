@@ -478,10 +478,10 @@ class Averager:
         exchange.revision = self._replica.status.revision
         layout = self._model.layout(slices, answer.one_bit)
         exchange.sweeps = sum(layout.parameters.values()) / max(1, self._model.parameters)
-        if not self._run.exchange.non_iid:
+        # If a model starts from zeros, healthy peers can be as far apart as their weights are large.
+        if not self._run.exchange.non_iid and any(self._replica.status.origin):
             ratio = 1.0 if exchange.is_auxiliary or self._replica.is_auxiliary else weight / bound_weight(own_weight)
-            is_sole = len(self._members.live) < 2
-            exchange.max_divergence = self.gate.max_divergence(exchange.partner, layout.parameters, ratio, is_sole)
+            exchange.max_divergence = self.gate.max_divergence(exchange.partner, layout.parameters, ratio)
         exchange.projections = groups = list(answer.projections)
         layout = ExchangeLayout([*layout.batches, *self._projected.batches(groups, self._replica.bases.current)])
         is_initiator = exchange.role == "initiator"

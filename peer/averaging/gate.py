@@ -87,23 +87,24 @@ class Gate:
 
     # ------------------------------------------------------------------ distance
 
-    def max_divergence(self, partner: str, sizes: Mapping[str, int], weight_ratio: float, is_sole: bool) -> float:
+    def max_divergence(self, partner: str, sizes: Mapping[str, int], weight_ratio: float) -> float:
         """Return the divergence above which a partner's next delta is refused.
+
+        If there are no other partners, it is compared with its own earlier deltas.
 
         Args:
             sizes: Number of elements of each parameter in the delta. Some tensors diverge far more than others, so the
                 delta is compared with the other partners' deltas of the same tensors.
             weight_ratio: The partner's work weight divided by this peer's. A fast peer is ahead of a slow one, so the
                 two are farther apart than equal peers.
-            is_sole: Whether no other peer is known. The partner is then compared with its own earlier deltas.
         """
         rows = self._find_others(partner) or [self._table.get(partner)]
         squares = 0.0
         for name, size in sizes.items():
             known = [row.divergences[name] for row in rows if name in row.divergences]
-            squares += size * median_low(known or [math.inf if is_sole else 0.0]) ** 2
+            squares += size * median_low(known or [0.0]) ** 2
         typical = math.sqrt(squares / max(1, sum(sizes.values())))
-        return max(MIN_FAR_DIVERGENCE, MAX_RATIO * typical * math.sqrt(max(weight_ratio, 1 / weight_ratio)))
+        return max(MIN_FAR_DIVERGENCE, MAX_RATIO * typical) * math.sqrt(max(weight_ratio, 1 / weight_ratio))
 
     def record_divergences(self, partner: str, divergences: Mapping[str, float], is_far: bool) -> None:
         """Record the divergence that a delta has shown for each of its parameters, even if it has been refused."""

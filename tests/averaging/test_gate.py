@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from random import Random
 
@@ -37,34 +36,24 @@ def gate_with(**divergences: Mapping[str, float]) -> Gate:
         pytest.param([0.2, 0.2, 0.2, 1.0, 1.0], 1, MAX_RATIO * 0.2, id="a far minority"),
         pytest.param([0.0, 0.8, 0.8], 1, MAX_RATIO * 0.8, id="most are far"),
         pytest.param([0.2] * 3, 4, 2 * MAX_RATIO * 0.2, id="a fast partner"),
-        pytest.param([0.2] * 3, 1 / 4, 2 * MAX_RATIO * 0.2, id="a slow partner"),
+        pytest.param([0.0] * 3, 1 / 4, 2 * MIN_FAR_DIVERGENCE, id="a slow partner"),
     ],
 )
 def test_the_limit_follows_the_median_of_the_others(others: list[float], weight_ratio: float, expected: float) -> None:
     gate = gate_with(**{name: {"w": each} for name, each in zip(HEALTHY, others, strict=False)})
-    assert gate.max_divergence("eve", {"w": 1}, weight_ratio, is_sole=False) == pytest.approx(expected)
+    assert gate.max_divergence("eve", {"w": 1}, weight_ratio) == pytest.approx(expected)
 
 
 def test_a_tensor_that_diverges_with_all_partners_is_still_averaged() -> None:
     gate = gate_with(**{name: {"w": 0.1, "bias": 2.0} for name in HEALTHY})
-    assert (
-        gate.max_divergence("ben", {"w": 1}, 1, is_sole=False)
-        < 1
-        < 2
-        < gate.max_divergence("ben", {"bias": 1}, 1, False)
-    )
-
-
-def test_the_first_delta_of_a_sole_partner_has_no_limit() -> None:
-    """Models that start from zeros have a divergence of about 1."""
-    assert gate_with().max_divergence("ben", {"w": 1}, 1, is_sole=True) == math.inf
+    assert gate.max_divergence("ben", {"w": 1}, 1) < 1 < 2 < gate.max_divergence("ben", {"bias": 1}, 1)
 
 
 def test_a_close_partner_sets_the_limit_only_until_it_leaves() -> None:
     gate = gate_with(ben={"w": 0.01}, cat={"w": 0.5})
-    assert gate.max_divergence("cat", {"w": 1}, 1, is_sole=False) < 0.5
+    assert gate.max_divergence("cat", {"w": 1}, 1) < 0.5
     gate.advance(0, 0, absent={"ben"})
-    assert gate.max_divergence("cat", {"w": 1}, 1, is_sole=True) > 0.5
+    assert gate.max_divergence("cat", {"w": 1}, 1) > 0.5
 
 
 # ---------------------------------------------------------------- harm
