@@ -160,8 +160,8 @@ class Swarm:
     def link(self) -> str:
         """The link that other peers use to join this run. The link can be used once the optimizer has been created.
 
-        It admits whoever has it. In an invitation-only run, and on an invited peer, it only names the run. So it
-        does on a rank of a job that has neither been given the link, nor shares its home with rank 0.
+        It admits whoever has it. In an invitation-only run, and on an invited peer, it only names the run. The same
+        holds on a rank of a job that was not given the link and does not share the home of rank 0.
         """
         return self._leader.link if self._leader else str(self.node.wait_for_link())
 
@@ -343,8 +343,8 @@ class Swarm:
         job.return_hooks.append(share_end)
         if not job.is_leader:
             run = Run.of(toml.parse(definition))
-            known = [each for each in (Run.load_definition(self._home), self._config.link) if each is not None]
-            secret = next((each.secret for each in known if each.run_id == run.run_id and is_shared), "")
+            known: list[Run | JoinLink | None] = [Run.load_definition(self._home), self._config.link]
+            secret = next((each.secret for each in known if is_shared and each and each.run_id == run.run_id), "")
             self._leader = _LeaderView(run, str(replace(JoinLink.parse(link), secret=secret)), peer_id)
             self._background = stack.pop_all()
 

@@ -185,9 +185,10 @@ class Dialer:
                 raise Unreachable("the node is too many hops away")
             return await self._request_forward(gateways[0], public_key, is_last_hop=True, caller=caller)
         for address in dict.fromkeys([node.address, *addresses]):
-            _, name, port = parse_peer(address)
+            *_, port = parse_peer(address)
             with suppress(Unreachable):
-                if hosts := [each for each in await self.guard.resolve(name, port) if zone_of(each) >= caller]:
+                # The node has supplied its addresses, so a private caller does not make them more trustworthy.
+                if hosts := [each for each in await self._find_hosts(address, Zone.PUBLIC) if zone_of(each) >= caller]:
                     host = node.host if node.host in hosts else hosts[0]
                     verified = await self._transport.connect(with_host(address, host), FORWARD_TIMEOUT_S)
                     await verified.close()

@@ -15,5 +15,5 @@ def eavesdrop(stream: Any) -> Any:
 
 
 channel._read_message = eavesdrop
-with peer.Swarm(peer.Run("job", rounds=6, inner_steps=5), sys.argv[1], listen="127.0.0.1") as swarm:
+with peer.Swarm(peer.Run("job", inner_steps=2, rounds=6), sys.argv[1], listen="127.0.0.1") as swarm:
     print("link:", swarm.link, flush=True)

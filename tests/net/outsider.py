@@ -18,10 +18,10 @@ from typing import Any
 
 from peer.errors import Unreachable
 from peer.net import address_guard
-from peer.net.addresses import LOOPBACK, format_multiaddr, is_loopback, with_key
+from peer.net.addresses import LOOPBACK, Zone, format_multiaddr, is_loopback, with_key
 from peer.net.base import dial_any
 from peer.net.dht import sign_record
-from peer.net.dialer import Dialer
+from peer.net.dialer import HEAD_START_S, Connection, Dialer
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.identity import Identity
 from peer.net.network import Endpoint, InternetNetwork
@@ -75,14 +75,11 @@ def at(node: InternetNetwork, host: str) -> str:
 
 async def claim_names(machine: Machine, source: str) -> list[str]:
     """A caller says that it is at host names, and the node calls it back."""
-
-    async def claim(name: str) -> None:
+    for name in NAMES:
         node = await machine.peer(secret="11" * 16)
         eve = await machine.stranger(at(node, source), f"{name}:{machine.port}")
-        with suppress(Unreachable):  # The service never answers.
-            await node._dht_transport.call(eve.transport.public_key, "ping", b"")
-
-    await asyncio.gather(*map(claim, NAMES))
+        with suppress(Unreachable, TimeoutError):  # The service never answers.
+            await asyncio.wait_for(node._dht_transport.call(eve.transport.public_key, "ping", b""), HEAD_START_S + 1.0)
     return machine.dialed()
 
 
@@ -113,6 +110,19 @@ async def forward(machine: Machine, source: str) -> list[str]:
             await (await eve._request_forward(at(node, source), target._identity.public_key, False)).close()
             reached.append(host)
     return reached
+
+
+async def forward_to_names(machine: Machine, source: str) -> list[str]:
+    """A node says that it is at host names, and an honest peer on the gateway's machine asks to be forwarded to it."""
+    node = await machine.peer()
+    places = [f"{name}:{machine.port}" for name in ("loopback.test", "private.test", "public.test")]
+    eve = await machine.stranger(at(node, source), *places)
+    transport = node._dht_transport
+    for address in transport.addresses_of(eve.transport.public_key):
+        opening = transport.dialer.open_pipe(Connection(None, address, Zone.PUBLIC), [], Zone.MACHINE, True)
+        with suppress(Unreachable, TimeoutError):  # The service never answers.
+            await asyncio.wait_for(opening, 1.0)
+    return machine.dialed()
 
 
 async def meet(machine: Machine, source: str) -> list[str]:

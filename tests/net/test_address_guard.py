@@ -50,6 +50,11 @@ def test_a_gateway_leads_nowhere_more_private_than_its_caller(source: str, allow
 
 
 @pytest.mark.realtime
+def test_a_private_caller_does_not_make_a_gateway_trust_the_host_names_of_its_target() -> None:
+    assert play("forward_to_names", PUBLIC) == {PUBLIC}
+
+
+@pytest.mark.realtime
 @pytest.mark.parametrize("host", [PRIVATE, LOOPBACK])
 def test_private_peers_with_host_names_meet_directly_in_a_public_swarm(host: str) -> None:
     assert play("meet", host) == {host}

@@ -192,10 +192,10 @@ async def test_a_gateway_leads_only_to_a_server_that_proves_its_key(start: Start
         for target in (own_key, victim.public_key, f"{LOOPBACK}:{victim.port}".encode(), b""):
             with pytest.raises(Unreachable, match="cannot help"):
                 await eve._dht_transport.dialer._request_forward(public.addresses[0], target, is_last_hop=False)
+        public._dht_transport.add_address(claimed)
+        connection = Connection(None, claimed, Zone.MACHINE)
         with pytest.raises(Unreachable):
-            await public._dht_transport.dialer.open_pipe(
-                Connection(None, claimed, Zone.MACHINE), [], Zone.MACHINE, False
-            )
+            await public._dht_transport.dialer.open_pipe(connection, [], Zone.MACHINE, is_last_hop=False)
         assert not public.relayed_bytes
     finally:
         await victim.close()

@@ -374,8 +374,8 @@ async def test_a_connection_outlives_a_call_that_is_cancelled(start: StartNode) 
 async def test_cancelled_calls_leave_only_a_bounded_number_of_dials(
     start: StartNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("peer.net.dht_transport.MAX_DIALS", 8, raising=False)
-    monkeypatch.setattr("peer.net.dht_transport.MAX_CONNECTING", 16, raising=False)
+    monkeypatch.setattr("peer.net.dht_transport.MAX_DIALS", 8)
+    monkeypatch.setattr("peer.net.dht_transport.MAX_CONNECTING", 16)
     a = await start("a")
     b = await start("b", bootstraps=local(a))
     await b.transport._disconnect(a.transport.public_key)
