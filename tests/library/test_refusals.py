@@ -23,15 +23,16 @@ pytestmark = [pytest.mark.virtual, pytest.mark.slow]
 
 RUN = peer.Run("refusals", rounds=20, round_seconds=16, exchange=peer.ExchangeConfig(per_round=12))
 NAMES = ("ann", "ben", "cat", "dan", "fay", "gus", "hal", "ida")
+BATCH = 16
 FEATURES = 32
 TEACHER = torch.randn(FEATURES, 16, generator=torch.Generator().manual_seed(0)) / 4
 
 
-def regression_loss(model: nn.Module, seed: int, size: int = 16) -> Tensor:
+def regression_loss(model: nn.Module, seed: int) -> Tensor:
     """Return the error of a model in imitating a noisy teacher, on a batch that the seed determines."""
     generator = torch.Generator().manual_seed(seed)
-    inputs = torch.randn(size, FEATURES, generator=generator)
-    targets = (inputs @ TEACHER).sin() + 0.5 * torch.randn(size, 16, generator=generator)
+    inputs = torch.randn(BATCH, FEATURES, generator=generator)
+    targets = (inputs @ TEACHER).sin() + 0.5 * torch.randn(BATCH, 16, generator=generator)
     return nn.functional.mse_loss(model(inputs), targets)
 
 
@@ -81,13 +82,6 @@ async def assert_hardly_any_refusals(swarm: MemorySwarm, scripts: Sequence[Scrip
     verdicts = await swarm.end()
     applied = sum(len(each.events("exchange")) for each in scripts)
     refused = sum(skip["reason"] in STRAY_REASONS for each in scripts for skip in each.events("skip"))
-    print(
-        "RATE",
-        refused,
-        applied,
-        sum(e["slices"] for e in scripts[0].events("exchange")) / 16,
-        max(e["divergence"] for s in scripts for e in s.events("exchange")),
-    )
     assert refused < 0.02 * (applied + refused)
     assert not named_by(scripts)
     assert all(verdicts.values())
@@ -153,7 +147,6 @@ async def test_the_friend_whose_data_differs_has_a_fair_share_of_the_model(tmp_p
     scripts = [Friend(swarm, name, target) for name, target in targets.items()]
     await assert_hardly_any_refusals(swarm, scripts)
     share = (scripts[0].weights - common) @ (other - common) / (other - common).square().sum()
-    print("SHARE", share)
     assert 0.3 <= share <= 0.37
 
 
@@ -211,18 +204,6 @@ async def test_a_faulty_member_is_refused_and_named(tmp_path: Path, fault: Calla
 
     await swarm.until(watch)
     late = [event["partner"] for each in healthy for event in each.events("exchange") if event["round"] >= 10]
-    loss = regression_loss(healthy[0].model, 0, size=4096).item()
-    print(
-        "FAULT",
-        fault.__name__,
-        [named_by([e]) for e in healthy],
-        late.count("eve"),
-        len(late),
-        loss,
-        strayed,
-        eve.node.averager.has_strayed,
-        [[(a["detail"][24:50]) for a in e.alarms("distrust")] for e in healthy],
-    )
     await swarm.stop()
     assert named_by(healthy) == {"eve"}
     assert late.count("eve") < 0.1 * len(late)  # An equal partner has 25%.
