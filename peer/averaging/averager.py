@@ -507,7 +507,7 @@ class Averager:
         refusal = LEAVING if self._leaving or self._open.is_suspended else self._members.check_access(exchange.partner)
         if refusal is not None:
             exchange.abandon(refusal)
-        elif self.gate.is_frozen(exchange.model_norm):
+        elif self.gate.is_frozen(self.view.checksum):
             exchange.abandon(FROZEN)
         compute_s = max(exchange.partner_compute_ms, self._compute_ms(len(exchange.slices))) / 1000
         timeout_s = IDLE_TIMEOUT_S + ROUND_TRIPS * self._rtt_s + 2 * compute_s
@@ -568,7 +568,7 @@ class Averager:
             self._deltas.record_result(done, exchange)
             self._changed.notify()
 
-        self.gate.record_movement(exchange.model_norm, exchange.pull * (exchange.divergence or 0.0))
+        self.gate.record_movement(self.view.checksum, exchange.pull * (exchange.divergence or 0.0))
         assert exchange.protocol is not None
         work = exchange.protocol.partner_work
         exchange.work = report_new_work(

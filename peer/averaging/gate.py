@@ -37,7 +37,7 @@ FIRST_REFUSAL_ROUNDS = 8
 
 FROZEN_ROUNDS = 2
 MIN_MOVEMENT = 1e-3
-"""Weights are frozen if their norm is the same this many rounds after a delta of at least this relative size."""
+"""Weights are frozen if their checksum is the same this many rounds after a delta of at least this relative size."""
 
 FAR_DELTAS_UNTIL_NAMED, TIMES_HARMFUL_UNTIL_NAMED = 3, 2
 """A partner is reported to the user once it has been found far, or harmful, this many times in a row.
@@ -73,7 +73,7 @@ class Gate:
         self._outcomes = deque[tuple[str, bool]](maxlen=RECENT_EXCHANGES)  # the partner; whether either side refused
         self._round = 0
         self._revision = 0
-        self._moved_from: tuple[float, int] | None = None  # the norm that a delta should have changed; its round
+        self._moved_from: tuple[int, int] | None = None  # the checksum that a delta should have changed; its round
 
     def advance(self, round: int, revision: int, absent: Set[str]) -> None:
         """Take note of this peer's round and `ReplicaStatus.revision`, and of the members that have left."""
@@ -141,17 +141,17 @@ class Gate:
 
     # ------------------------------------------------------------------ frozen weights
 
-    def record_movement(self, norm: float, movement: float) -> None:
-        """Record that a delta moves this peer's weights, which have the given norm, by a fraction of that norm."""
-        if movement >= MIN_MOVEMENT and (self._moved_from is None or self._moved_from[0] != norm):
-            self._moved_from = norm, self._round
+    def record_movement(self, checksum: int, movement: float) -> None:
+        """Record that a delta moves this peer's weights, which have the given checksum, by a fraction of their norm."""
+        if movement >= MIN_MOVEMENT and (self._moved_from is None or self._moved_from[0] != checksum):
+            self._moved_from = checksum, self._round
 
-    def is_frozen(self, norm: float) -> bool:
-        """Return whether this peer's weights, which have the given norm, should have changed long ago."""
+    def is_frozen(self, checksum: int) -> bool:
+        """Return whether this peer's weights, which have the given checksum, should have changed long ago."""
         if self._moved_from is None:
             return False
-        old_norm, round = self._moved_from
-        return norm == old_norm and self._round >= round + FROZEN_ROUNDS
+        old_checksum, round = self._moved_from
+        return checksum == old_checksum and self._round >= round + FROZEN_ROUNDS
 
     # ------------------------------------------------------------------ conclusions
 

@@ -18,6 +18,8 @@ from peer.replica.buffer_roles import norm_of_parameters
 from peer.replica.state import State, Tensors, is_out_of_memory
 from peer.replica.weights_lock import WeightsLock
 
+SAMPLED_ELEMENTS = 16
+
 
 class WeightsView:
     """Gives exchanges read access to the weights.
@@ -25,11 +27,16 @@ class WeightsView:
     Args:
         state: The live state.
         lock: The lock that protects the state.
+
+    Attributes:
+        checksum: A hash of some elements of each tensor, as of the last time that `norm` was computed. Unlike the
+            norm, it changes even if fine-tuning moves large weights by very little.
     """
 
     def __init__(self, state: State, lock: WeightsLock) -> None:
         self._state = state
         self._lock = lock
+        self.checksum = 0
         self._norm = 0.0
         self._norm_key = (-1, -1)
 
@@ -68,7 +75,9 @@ class WeightsView:
         if recompute or self._norm_key != key or not math.isfinite(self._norm):
             with self.computing():
                 norms = [self.read(partial(_norm_of, name)) for name in self._state.weights]
+                samples = [self.read(partial(_sample_of, name)) for name in self._state.weights]
                 values = torch.stack(norms).tolist()
+                self.checksum = hash(tuple(torch.cat(samples).tolist()))
             self._norm = norm_of_parameters(dict(zip(self._state.weights, values, strict=True)))
             self._norm_key = key
         return self._norm
@@ -77,3 +86,8 @@ class WeightsView:
 def _norm_of(name: str, weights: Tensors) -> Tensor:
     norm: Tensor = torch.linalg.vector_norm(weights[name].detach())
     return norm
+
+
+def _sample_of(name: str, weights: Tensors) -> Tensor:
+    values = weights[name].detach().reshape(-1)
+    return values[:: max(1, len(values) // SAMPLED_ELEMENTS)].clone()

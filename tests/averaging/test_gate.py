@@ -123,11 +123,11 @@ def test_a_refusal_is_forgotten_after_a_night_without_contact() -> None:
 # ---------------------------------------------------------------- frozen weights
 
 
-@pytest.mark.parametrize(("movement", "norm", "is_frozen"), [(0.01, 5.0, True), (0.01, 5.1, False), (1e-6, 5.0, False)])
-def test_weights_are_frozen_if_a_delta_has_not_changed_them(movement: float, norm: float, is_frozen: bool) -> None:
+@pytest.mark.parametrize(("movement", "checksum", "is_frozen"), [(0.01, 5, True), (0.01, 6, False), (1e-6, 5, False)])
+def test_weights_are_frozen_if_a_delta_has_not_changed_them(movement: float, checksum: int, is_frozen: bool) -> None:
     gate = Gate(PartnerTable())
     for round in range(FROZEN_ROUNDS):
-        assert not gate.is_frozen(5.0)
-        gate.record_movement(5.0, movement)
+        assert not gate.is_frozen(5)
+        gate.record_movement(5, movement)
         gate.advance(round + 1, 0, set())
-    assert gate.is_frozen(norm) == is_frozen
+    assert gate.is_frozen(checksum) == is_frozen

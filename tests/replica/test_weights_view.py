@@ -82,3 +82,11 @@ def test_norm_covers_all_weights_and_is_computed_once_per_round(state: State) ->
 def test_norm_leaves_out_running_statistics_unless_they_are_not_finite(variance: float, expected: float) -> None:
     state = State({"w": torch.ones(4), "norm.running_var": torch.full((4,), variance)})
     assert WeightsView(state, WeightsLock()).norm() == pytest.approx(expected, nan_ok=True)
+
+
+def test_the_checksum_shows_a_change_that_the_norm_cannot(state: State) -> None:
+    view = WeightsView(state, WeightsLock())
+    state.weights["w"].fill_(1e4)
+    before = view.norm(), view.checksum
+    state.weights["bias"].add_(1e-3)
+    assert view.norm(recompute=True) == pytest.approx(before[0]) and view.checksum != before[1]
