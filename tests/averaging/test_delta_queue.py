@@ -105,7 +105,7 @@ async def test_a_peer_that_most_partners_refuse_has_strayed_until_its_state_is_r
         assert not eve.averager.has_strayed
 
 
-async def test_a_sole_partner_that_turns_to_garbage_stays_refused_and_neither_has_strayed(tmp_path: Path) -> None:
+async def test_a_sole_partner_that_turns_to_garbage_stays_refused_and_both_know_it(tmp_path: Path) -> None:
     ann, eve, _ = peers(tmp_path)
     async with training(ann, eve):
         assert await exchange(ann, eve)
@@ -113,7 +113,7 @@ async def test_a_sole_partner_that_turns_to_garbage_stays_refused_and_neither_ha
         for _attempt in range(6):
             assert not await exchange(ann, eve)
         assert [event["reason"] for event in ann.events("skip")] == ["far"] * 6
-        assert not (ann.averager.has_strayed or eve.averager.has_strayed)
+        assert ann.averager.has_strayed and eve.averager.has_strayed  # Their losses then decide which of them moves.
 
 
 @pytest.mark.parametrize("variances", [(1e4, 1e4), (1.0, 1e4)])
@@ -136,7 +136,7 @@ async def test_large_running_statistics_neither_hide_a_difference_nor_cause_refu
 
 
 async def test_a_partner_that_keeps_sending_invalid_deltas_is_banned(tmp_path: Path) -> None:
-    ann, eve, _ = peers(tmp_path)
+    ann, eve, _ = peers(tmp_path, non_iid=True)  # Otherwise, Eve may be the first to refuse Ann as far away.
     eve.state.weights["w"].mul_(100)
     async with training(ann, eve):
         assert [await exchange(ann, eve) for _ in range(3)] == [0, 0, 0]

@@ -45,6 +45,8 @@ def corrupt_exchange(codec: str, number: int, seed: int) -> None:
     if not deltas:
         raise ProtocolError("truncated", "no side has a delta")
     for delta in deltas:
-        norm = float(torch.cat([each.flatten() for each in dense(delta, pair.a).values()]).norm())
+        tensors = dense(delta, pair.a)
+        assert tensors.pop("running_var").isfinite().all()  # Statistics have any scale, and are not part of the norm.
+        norm = float(torch.cat([each.flatten() for each in tensors.values()]).norm())
         assert norm == pytest.approx(delta.norm, rel=1e-3)
         assert delta.norm <= 2 * MODEL_NORM

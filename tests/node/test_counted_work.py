@@ -162,7 +162,7 @@ async def test_a_ruined_model_with_more_work_does_not_replace_that_of_peers_that
     trained = honest[0].trained
     with swarm.node("eve").averager.suspend():  # It keeps its own model, and only serves it.
         for _ in range(30):
-            eve.weight.data.fill_(-1.0)
+            eve.weight.data.fill_(-2.0)
             await swarm.between_steps(
                 "eve", lambda state: claim(liar, honest[0].round - rounds_back, state.tokens + 10**5)
             )
