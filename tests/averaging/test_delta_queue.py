@@ -135,7 +135,7 @@ async def test_large_running_statistics_neither_hide_a_difference_nor_cause_refu
 
 
 async def test_a_partner_that_keeps_sending_invalid_deltas_is_banned(tmp_path: Path) -> None:
-    ann, eve, _ = peers(tmp_path)
+    ann, eve, _ = peers(tmp_path, non_iid=True)  # Otherwise, Eve may be the first to refuse, because Ann is far.
     eve.state.weights["w"].mul_(100)
     async with training(ann, eve):
         assert [await exchange(ann, eve) for _ in range(3)] == [0, 0, 0]

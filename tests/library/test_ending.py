@@ -279,7 +279,10 @@ async def test_models_that_start_from_zero_exchange_before_their_first_step(tmp_
 
 
 @pytest.mark.slow
-async def test_a_peer_keeps_its_weights_if_a_partner_turns_hostile_in_the_final_averaging(tmp_path: Path) -> None:
+async def test_a_peer_keeps_its_weights_if_a_partner_turns_hostile_in_the_final_averaging(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("peer.averaging.gate.MIN_FAR_DIVERGENCE", 10.0)  # as for a change that is too small to refuse
     messages = collect_messages()
     # Eve's pause would otherwise make her so light that her deltas have no effect.
     swarm, (ann, eve) = start(tmp_path, "ann eve", replace(RUN, exchange=replace(RUN.exchange, equal_weights=True)))

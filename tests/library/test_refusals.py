@@ -158,7 +158,7 @@ def overwrite(script: Learner, weights: Callable[[], Tensor]) -> None:
 
     def write() -> None:
         sizes = [each.numel() for each in script.model.parameters()]
-        for parameter, values in zip(script.model.parameters(), weights().split(sizes), strict=True):
+        for parameter, values in zip(script.model.parameters(), torch.split(weights(), sizes), strict=True):
             parameter.detach().copy_(values.view_as(parameter))
 
     script.after_step = write

@@ -92,7 +92,7 @@ def test_the_swarm_learns_as_fast_with_it_as_without(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_it_catches_up_with_members_that_have_stopped_trusting_it_for_being_behind(tmp_path: Path) -> None:
+def test_it_catches_up_with_members_that_it_has_fallen_behind(tmp_path: Path) -> None:
     async def scenario(swarm: AuxiliarySwarm) -> None:
         swarm.initial = 0.0
         members = swarm.start_members(4)
