@@ -23,6 +23,7 @@ from statistics import median_low
 from peer.averaging.partners import Partner, PartnerTable
 from peer.averaging.score import Effect
 from peer.errors import Refusal
+from peer.replica.weights_view import Checksum
 
 MAX_RATIO = 2.5
 MIN_FAR_DIVERGENCE = 0.3
@@ -73,7 +74,7 @@ class Gate:
         self._outcomes = deque[tuple[str, bool]](maxlen=RECENT_EXCHANGES)  # the partner; whether either side refused
         self._round = 0
         self._revision = 0
-        self._moved_from: tuple[int, int] | None = None  # the checksum that a delta should have changed; its round
+        self._moved_from: Checksum | None = None  # that of the weights which a delta should have changed
 
     def advance(self, round: int, revision: int, absent: Set[str]) -> None:
         """Take note of this peer's round and `ReplicaStatus.revision`, and of the members that have left."""
@@ -141,17 +142,15 @@ class Gate:
 
     # ------------------------------------------------------------------ frozen weights
 
-    def record_movement(self, checksum: int, movement: float) -> None:
+    def record_movement(self, checksum: Checksum, movement: float) -> None:
         """Record that a delta moves this peer's weights, which have the given checksum, by a fraction of their norm."""
-        if movement >= MIN_MOVEMENT and (self._moved_from is None or self._moved_from[0] != checksum):
-            self._moved_from = checksum, self._round
+        if movement >= MIN_MOVEMENT and (self._moved_from is None or self._moved_from.value != checksum.value):
+            self._moved_from = checksum
 
-    def is_frozen(self, checksum: int) -> bool:
+    def is_frozen(self, checksum: Checksum) -> bool:
         """Return whether this peer's weights, which have the given checksum, should have changed long ago."""
-        if self._moved_from is None:
-            return False
-        old_checksum, round = self._moved_from
-        return checksum == old_checksum and self._round >= round + FROZEN_ROUNDS
+        before = self._moved_from
+        return before is not None and checksum.value == before.value and checksum.round >= before.round + FROZEN_ROUNDS
 
     # ------------------------------------------------------------------ conclusions
 

@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -21,6 +22,16 @@ from peer.replica.weights_lock import WeightsLock
 SAMPLED_ELEMENTS = 16
 
 
+class Checksum(NamedTuple):
+    """A hash of some elements of each tensor, and the round in which they were read.
+
+    Unlike the norm, it changes even if fine-tuning moves large weights by very little.
+    """
+
+    value: int
+    round: int
+
+
 class WeightsView:
     """Gives exchanges read access to the weights.
 
@@ -29,14 +40,13 @@ class WeightsView:
         lock: The lock that protects the state.
 
     Attributes:
-        checksum: A hash of some elements of each tensor, as of the last time that `norm` was computed. Unlike the
-            norm, it changes even if fine-tuning moves large weights by very little.
+        checksum: That of the last time that `norm` was computed.
     """
 
     def __init__(self, state: State, lock: WeightsLock) -> None:
         self._state = state
         self._lock = lock
-        self.checksum = 0
+        self.checksum = Checksum(0, 0)
         self._norm = 0.0
         self._norm_key = (-1, -1)
 
@@ -77,7 +87,7 @@ class WeightsView:
                 norms = [self.read(partial(_norm_of, name)) for name in self._state.weights]
                 samples = [self.read(partial(_sample_of, name)) for name in self._state.weights]
                 values = torch.stack(norms).tolist()
-                self.checksum = hash(tuple(torch.cat(samples).tolist()))
+                self.checksum = Checksum(hash(tuple(torch.cat(samples).tolist())), key[0])
             self._norm = norm_of_parameters(dict(zip(self._state.weights, values, strict=True)))
             self._norm_key = key
         return self._norm

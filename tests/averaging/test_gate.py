@@ -10,6 +10,7 @@ import pytest
 from peer.averaging.gate import FIRST_REFUSAL_ROUNDS, FROZEN_ROUNDS, MAX_RATIO, MIN_FAR_DIVERGENCE, Gate
 from peer.averaging.partners import PartnerTable
 from peer.averaging.score import Effect
+from peer.replica.weights_view import Checksum
 
 HEALTHY = ("ben", "cat", "dan", "fay", "gus")
 
@@ -127,7 +128,7 @@ def test_a_refusal_is_forgotten_after_a_night_without_contact() -> None:
 def test_weights_are_frozen_if_a_delta_has_not_changed_them(movement: float, checksum: int, is_frozen: bool) -> None:
     gate = Gate(PartnerTable())
     for round in range(FROZEN_ROUNDS):
-        assert not gate.is_frozen(5)
-        gate.record_movement(5, movement)
-        gate.advance(round + 1, 0, set())
-    assert gate.is_frozen(checksum) == is_frozen
+        assert not gate.is_frozen(Checksum(5, round))
+        gate.record_movement(Checksum(5, round), movement)
+        gate.advance(round + FROZEN_ROUNDS, 0, set())  # A step can outlast several rounds.
+    assert gate.is_frozen(Checksum(checksum, FROZEN_ROUNDS)) == is_frozen

@@ -87,6 +87,6 @@ def test_norm_leaves_out_running_statistics_unless_they_are_not_finite(variance:
 def test_the_checksum_shows_a_change_that_the_norm_cannot(state: State) -> None:
     view = WeightsView(state, WeightsLock())
     state.weights["w"].fill_(1e4)
-    before = view.norm(), view.checksum
+    before = view.norm(), view.checksum.value
     state.weights["bias"].add_(1e-3)
-    assert view.norm(recompute=True) == pytest.approx(before[0]) and view.checksum != before[1]
+    assert view.norm(recompute=True) == pytest.approx(before[0]) and view.checksum.value != before[1]
