@@ -279,7 +279,7 @@ async def test_models_that_start_from_zero_exchange_before_their_first_step(tmp_
 
 
 @pytest.mark.slow
-async def test_a_peer_keeps_its_weights_if_a_partner_turns_hostile_in_the_final_averaging(
+async def test_a_model_that_a_partner_ruins_in_the_final_averaging_is_no_success_and_a_good_one_is_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("peer.averaging.gate.MIN_FAR_DIVERGENCE", 10.0)  # as for a change that is too small to refuse
@@ -292,11 +292,9 @@ async def test_a_peer_keeps_its_weights_if_a_partner_turns_hostile_in_the_final_
     ignore_deltas(eve)
     eve.model.get_parameter("4.weight").detach().neg_()
     await results(ann, eve)
-    assert any("keeps its own weights" in each for each in messages)
-    assert ann.events("validation")[-1]["loss"] < 0.5  # Guessing has a loss of 0.69.
-    loaded = checkpoint.load(ann.home.path, swarm.run.run_id)
-    assert loaded is not None
-    assert_close(loaded.state.weights, {name: ann.model.state_dict()[name] for name in loaded.state.weights})
+    assert ann.verdict == "degraded"
+    best = checkpoint_list.select(ann.home.path, "best").validation
+    assert best is not None and best.loss < 0.5  # Guessing has a loss of 0.69.
 
 
 # ---------------------------------------------------------------- the end of a script

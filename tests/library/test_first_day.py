@@ -39,17 +39,15 @@ def friend(swarm: MemorySwarm, name: str, classes: list[int]) -> Script:
 @pytest.mark.slow
 @pytest.mark.virtual
 @pytest.mark.parametrize("non_iid", [False, True])
-async def test_friends_with_different_classes_are_told_about_non_iid(tmp_path: Path, non_iid: bool) -> None:
+async def test_friends_with_different_classes_end_on_a_model_that_knows_all_of_them(
+    tmp_path: Path, non_iid: bool
+) -> None:
     swarm = MemorySwarm(tmp_path, replace(RUN, exchange=replace(RUN.exchange, non_iid=non_iid)))
     ann = friend(swarm, "ann", [0, 1])
     await ann.reach(5)
     ben = friend(swarm, "ben", [2, 3])
-    assert list(await asyncio.gather(ann.result, ben.result)) == [non_iid, non_iid]
-    if not non_iid:
-        alarms = [each["detail"] for script in (ann, ben) for each in script.alarms("no-exchanges") if each["on"]]
-        verdicts = [each for each in swarm.messages if "did not end on one model" in each]
-        assert len(alarms) == len(verdicts) == 2
-        assert all("non_iid" in each and "--max-upload" not in each for each in (*alarms, *verdicts))
+    assert all(await asyncio.gather(ann.result, ben.result))
+    assert ann.model(5 * torch.eye(4)).argmax(1).tolist() == [0, 1, 2, 3]
 
 
 def test_a_data_worker_without_a_main_guard_is_told_about_the_guard(tmp_path: Path) -> None:
