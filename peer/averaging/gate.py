@@ -39,10 +39,10 @@ FROZEN_ROUNDS = 2
 MIN_MOVEMENT = 1e-3
 """Weights are frozen if their norm is the same this many rounds after a delta of at least this relative size."""
 
-FAR_DELTAS_UNTIL_NAMED, TIMES_HARMFUL_UNTIL_NAMED = 3, 2
+FAR_DELTAS_UNTIL_NAMED, TIMES_HARMFUL_UNTIL_NAMED = 5, 2
 """A partner is reported to the user once it has been found far, or harmful, this many times in a row.
 
-A single refusal can be chance, and costs a healthy partner little, because it has other neighbors.
+Fewer refusals can be chance. In the first rounds, for example, distances grow faster than the other partners show it.
 """
 
 RECENT_EXCHANGES = 32
