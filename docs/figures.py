@@ -134,14 +134,18 @@ def _experiments(runs: Sequence[Row]) -> str:
 
 
 def federated(*reports: Result) -> str:
-    """Return the distinct rows of fashion_mnist.py by split and length, each with a summary of its learning curve."""
-    rows: list[Row] = []
+    """Return the rows of fashion_mnist.py by split and length, each with a summary of its learning curve.
+
+    If several recordings have the same row, the first one counts. The later ones provide the controls.
+    """
+    distinct: dict[tuple[str, str, int], Row] = {}
     for row in (row for report in reports for row in report["rows"]):
+        summary = {}
         if curve := row.get("curve"):
             late = [point["accuracy"] for point in curve[len(curve) // 2 :]]
-            rows.append(row | {"gain": curve[-1].get("gain"), "range": f"{min(late):.0f} to {max(late):.0f}"})
-        elif row not in rows:  # Several recordings repeat the published result.
-            rows.append(row)
+            summary = {"gain": curve[-1].get("gain"), "range": f"{min(late):.0f} to {max(late):.0f}"}
+        distinct.setdefault((row["split"], row["method"], round(row["epochs"])), row | summary)
+    rows = list(distinct.values())
     splits = [row["split"] for row in rows]
     rows.sort(key=lambda row: (splits.index(row["split"]), round(row["epochs"])))
     columns = reports[0]["columns"] | {"in the second half": ("range", ""), "gain": ("gain", ".1f")}
@@ -333,32 +337,22 @@ def codec_cost(report: Result) -> str:
 
 
 def attacks(report: Result) -> str:
-    """Return the attacks of poison.py that raise the loss by more than 1%, the backdoor, and the others' names."""
-    rows = {row["attack"]: row for row in report["rows"] if not row["attack"].startswith("none")}
-    backdoor = rows.pop("backdoor")
-    stopped = [name for name, row in rows.items() if row["change"] is not None and row["change"] <= 0.01]
+    """Return what the faults and the attacks of poison.py cost, and what a healthy swarm refuses."""
+    healthy, *rows = report["rows"]
+    backdoor = next(row for row in rows if row["attack"] == "backdoor")
+    columns = {
+        "change in loss": ("change", "+.1%"),
+        "named by an alarm": ("is_named", ""),
+        "refused among healthy peers": ("refused", ".1%"),
+        "healthy peers named": ("distrusted", "d"),
+    }
     return paragraphs(
-        "**These attacks get through:**",
-        attack_costs({"rows": [row for name, row in rows.items() if name not in stopped]}),
-        wrap(
-            f"**A backdoor** changes the validation loss by {backdoor['change']:+.1%}, and the loss on its own text "
-            f"from {report['rows'][0]['backdoor']:.2f} to {backdoor['backdoor']:.2f}."
-        ),
-        wrap(f"The other attacks raise the loss by at most 1%: {'; '.join(stopped)}."),
-        bullets([f"**An honest peer is distrusted:** {row['attack']}" for row in report["rows"] if row["distrusted"]]),
+        wrap(f"Six healthy peers alone refuse {healthy['refused']:.1%} of their exchanges."),
+        markdown({"fault": ("attack", ""), **columns}, [row for row in rows if row["is_fault"]]),
+        "**The promise does not cover these:**",
+        markdown({"attack": ("attack", ""), **columns}, [row for row in rows if not row["is_fault"]]),
+        wrap(f"The backdoor lowers the loss on its text from {healthy['backdoor']:.2f} to {backdoor['backdoor']:.2f}."),
     )
-
-
-def attack_costs(report: Result) -> str:
-    """Return what each attack of poison.py costs, with the worst last."""
-    columns = {"attack": ("attack", ""), "change in loss": ("cost", ""), "named by an alarm": ("is_named", "")}
-    changes = {row["attack"]: math.inf if row["change"] is None else row["change"] for row in report["rows"]}
-    rows = [
-        row | {"cost": f"{row['change']:+.1%}" if changes[row["attack"]] < 1 else "**the model is destroyed**"}
-        for row in report["rows"]
-        if not row["attack"].startswith("none")
-    ]
-    return markdown(columns, sorted(rows, key=lambda row: changes[row["attack"]]))
 
 
 def network_cost(report: Result) -> str:
@@ -419,7 +413,6 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "codec_yield": codec_yield,
     "codec_cost": codec_cost,
     "attacks": attacks,
-    "attack_costs": attack_costs,
     "network_cost": network_cost,
     "checkpoints": checkpoints,
     "membership": membership,
