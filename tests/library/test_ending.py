@@ -283,9 +283,8 @@ async def test_a_model_that_a_partner_ruins_in_the_final_averaging_is_no_success
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("peer.averaging.gate.MIN_FAR_DIVERGENCE", 10.0)  # as for a change that is too small to refuse
-    messages = collect_messages()
     # Eve's pause would otherwise make her so light that her deltas have no effect.
-    swarm, (ann, eve) = start(tmp_path, "ann eve", replace(RUN, exchange=replace(RUN.exchange, equal_weights=True)))
+    _, (ann, eve) = start(tmp_path, "ann eve", replace(RUN, exchange=replace(RUN.exchange, equal_weights=True)))
     ann.options["eval_fn"] = lambda: batch_loss(ann.model, 0)
     eve.may_step = lambda: ann.round < RUN.rounds - 1 or ann.phase == "finishing"
     await ann.until(lambda: ann.phase == "finishing")
