@@ -19,11 +19,9 @@ from peer.replica.buffer_roles import norm_of_parameters
 from peer.replica.state import State, Tensors, is_out_of_memory
 from peer.replica.weights_lock import WeightsLock
 
-SAMPLED_ELEMENTS = 16
-
 
 class Checksum(NamedTuple):
-    """A hash of some elements of each tensor, and the round in which they were read.
+    """The sum of the bit patterns of all weights, and the round in which they were read.
 
     Unlike the norm, it changes even if fine-tuning moves large weights by very little.
     """
@@ -85,9 +83,9 @@ class WeightsView:
         if recompute or self._norm_key != key or not math.isfinite(self._norm):
             with self.computing():
                 norms = [self.read(partial(_norm_of, name)) for name in self._state.weights]
-                samples = [self.read(partial(_sample_of, name)) for name in self._state.weights]
+                sums = [self.read(partial(_sum_bits, name)) for name in self._state.weights]
                 values = torch.stack(norms).tolist()
-                self.checksum = Checksum(hash(tuple(torch.cat(samples).tolist())), key[0])
+                self.checksum = Checksum(sum(torch.stack(sums).tolist()), key[0])
             self._norm = norm_of_parameters(dict(zip(self._state.weights, values, strict=True)))
             self._norm_key = key
         return self._norm
@@ -98,6 +96,5 @@ def _norm_of(name: str, weights: Tensors) -> Tensor:
     return norm
 
 
-def _sample_of(name: str, weights: Tensors) -> Tensor:
-    values = weights[name].detach().reshape(-1)
-    return values[:: max(1, len(values) // SAMPLED_ELEMENTS)].clone()
+def _sum_bits(name: str, weights: Tensors) -> Tensor:
+    return weights[name].detach().view(torch.int32).sum(dtype=torch.int32)  # Overflow does no harm.

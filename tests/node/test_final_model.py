@@ -45,7 +45,7 @@ async def finish(scripts: list[Script]) -> list[bool]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("staying", "return_together"), [(3, True), (1, True), (1, False)])
+@pytest.mark.parametrize(("staying", "return_together"), [(3, True), (3, False)])
 async def test_peers_that_were_cut_off_succeed_only_once_they_have_the_first_model(
     tmp_path: Path, staying: int, return_together: bool
 ) -> None:

@@ -1,6 +1,7 @@
 """Replay one week with its timeline, or measure many.
 
-The exit code is 1 if an invariant is violated, or if the weeks with an auxiliary peer keep under 95% of their work.
+The exit code is 1 if an invariant is violated, or if the weeks with an auxiliary peer keep under 97% of the work that
+had time to be uploaded.
 """
 
 from __future__ import annotations
@@ -54,7 +55,8 @@ def print_result(week: Week, result: Result, cpu_s: float) -> None:
     print("  work per round:", *(f"{each.steps_per_round:g}×{each.batch}" for each in week.volunteers))
     print(
         f"  {result.donated:.1%} of the time in the final model, {result.training:.1%} training, {result.kept:.1%} "
-        f"of the work kept, loss {result.loss:.3f} (ideal: {result.ideal_loss:.3f}), {cpu_s:.0f} CPU seconds"
+        f"of the work kept ({result.kept_in_time:.1%} of what was in time), "
+        f"loss {result.loss:.3f} (ideal: {result.ideal_loss:.3f}), {cpu_s:.0f} CPU seconds"
     )
     counts = Counter(each.invariant for each in result.violations)
     for invariant, detail in dict(reversed(result.violations)).items():
@@ -71,7 +73,7 @@ def summarize(results: dict[Week, Result]) -> Report:
     rows = []
     for has_auxiliary in (True, False):
         if weeks := {week: result for week, result in results.items() if week.has_auxiliary == has_auxiliary}:
-            names = ("donated", "training", "kept", "loss", "ideal_loss")
+            names = ("donated", "training", "kept", "kept_in_time", "loss", "ideal_loss")
             figures = {name: [getattr(each, name) for each in weeks.values()] for name in names}
             rows.append(
                 {
@@ -83,8 +85,8 @@ def summarize(results: dict[Week, Result]) -> Report:
                 }
             )
     failures = [f"seed {week.seed} violates an invariant" for week, result in results.items() if result.violations]
-    if fmean([result.kept for week, result in results.items() if week.has_auxiliary] or [1.0]) < MIN_KEPT:
-        failures.append(f"the weeks with an auxiliary peer keep under {MIN_KEPT:.0%} of their work")
+    if fmean([result.kept_in_time for week, result in results.items() if week.has_auxiliary] or [1.0]) < MIN_KEPT:
+        failures.append(f"the weeks with an auxiliary peer keep under {MIN_KEPT:.0%} of the work that was in time")
     sizes = sorted(len(week.volunteers) for week in results)
     peers = f"{sizes[0]} to {sizes[-1]}" if sizes[0] < sizes[-1] else sizes[0]
     return Report(f"Weeks of {peers} volunteers", COLUMNS, rows, failures=failures)

@@ -38,8 +38,8 @@ WORSE = 0.02
 SOON_S = RECENT_ROUNDS * ROUND_S
 """Time after its arrival or its download by which a peer holds the model of the others."""
 
-MIN_KEPT = 0.95
-"""Fraction of the work that must end up in the final model if the run has an auxiliary peer."""
+MIN_KEPT = 0.97
+"""Lower bound on `Result.kept_in_time` if the run has an auxiliary peer."""
 
 MAX_DOWNLOADS = 4
 """A peer that has received this many models in one session is judged even if it keeps downloading."""
@@ -224,6 +224,8 @@ class Result(NamedTuple):
         donated: The fraction of the volunteers' online time that they have spent on steps that the final model
             contains. If there are several final models, the median one counts.
         kept: The fraction of the work that the final model contains, without the periods in which any peer was cut off.
+        kept_in_time: The same without the steps that were followed by less than a sweep until their peer left. No
+            protocol can upload all of those, and they are a fifteenth of a session of 40 rounds.
         loss: The loss of the final model.
         ideal_loss: The final loss of an ideal swarm.
         training: The fraction of the volunteers' online time that they have spent on steps.
@@ -233,6 +235,7 @@ class Result(NamedTuple):
     cases: Counter[str]
     donated: float
     kept: float
+    kept_in_time: float
     loss: float
     ideal_loss: float
     training: float
@@ -245,15 +248,22 @@ def judge(seen: Observations) -> Result:
     models = [life.model for life in seen.finishers if life.model]
     finals = [seen.task.measure_work(life.model) if life.model else Work(ledger, 0) for life in seen.finishers]
     cuts = [cut for each in seen.week.volunteers for cut in each.cuts]
-    uncut = ledger.select(
-        ~np.isin(ledger.periods, [at for cut in cuts for at in range(int(cut.start), int(cut.end) + 1)])
-    )
+    is_uncut = ~np.isin(ledger.periods, [at for cut in cuts for at in range(int(cut.start), int(cut.end) + 1)])
+    is_in_time = [
+        all(not 0 <= session.end - period < SWEEP_ROUNDS for session in seen.week.volunteers[peer].sessions)
+        for peer, period in zip(ledger.peers, ledger.periods, strict=True)
+    ]
+
+    def measure_kept(work: Work) -> float:
+        return median_low([1 - each.count_missing(work) / work.total for each in finals] or [0.0])
+
     steps = [(len(life.progress[1:]), seen.history.plan.peers[life.peer].step_s) for life in seen.history.lives]
     return Result(
         violations=[Violation(name, case) for name, case in cases if case],
         cases=Counter(name for name, _ in cases),
         donated=median_low([ledger.sum_time_s(each.steps) for each in finals] or [0.0]) / seen.online_s,
-        kept=median_low([1 - each.count_missing(uncut) / uncut.total for each in finals] or [0.0]),
+        kept=measure_kept(ledger.select(is_uncut)),
+        kept_in_time=measure_kept(ledger.select(is_uncut & is_in_time)),
         loss=median_low([seen.task.loss(each) for each in models] or [math.nan]),
         ideal_loss=seen.task.predict_loss(_count_ideal_steps(seen)),
         training=sum(count * step_s for count, step_s in steps) / seen.online_s,

@@ -28,7 +28,7 @@ def test_a_week_loses_no_work(seed: int) -> None:
     week = generate(seed)
     result = judge(run_week(week))
     assert not result.violations, f"replay the week with: python -m tests.histories.week {seed}"
-    assert result.kept >= MIN_KEPT or not week.has_auxiliary
+    assert result.kept_in_time >= MIN_KEPT or not week.has_auxiliary
     assert result.cases >= Counter({each.__name__: n for each, n in zip(INVARIANTS, MIN_CASES[seed], strict=True)})
 
 
