@@ -316,7 +316,7 @@ def thin_swarm(report: Result) -> str:
 
 
 def weeks(*reports: Result) -> str:
-    """Return one table for several sets of weeks. The page explains any week that has violated an invariant."""
+    """Return one table for several sets of weeks."""
     columns = {"": ("title", ""), **reports[0]["columns"], "work kept": ("kept", ".1%")}
     rows = [
         row | {"title": report["title"], "kept": fmean(row["by_seed"]["kept"])}

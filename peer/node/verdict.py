@@ -55,11 +55,13 @@ def has_agreed(quorum: Quorum, finishers: Mapping[str, StateSummary], own: State
     This peer must be close to the final model if there is one. Otherwise, it must be close to a majority that includes
     all peers that are online. Frozen tensors are ignored, because averaging does not change them.
     """
+    if quorum.is_cut_off:
+        return False
     if finishers:
         return any(own.distance(each, origin) <= MAX_DISTANCE for each in finishers.values())
     close = quorum.find_holders(lambda each: own.distance(each, origin) <= TARGET_DISTANCE)
     is_unanimous = close.issuperset(quorum.select(Presence.ONLINE))
-    return is_unanimous and quorum.count(close).is_majority and not quorum.is_cut_off
+    return is_unanimous and quorum.count(close).is_majority
 
 
 def judge(
@@ -80,17 +82,16 @@ def judge(
     """
     voters = {name: each.summary for name, each in quorum.known.items()}
     same = quorum.find_holders(lambda each: own.has_same_model(each, origin))
-    if finishers:
-        if not any(own.has_same_model(each, origin) for each in finishers.values()):
-            return Verdict(Outcome.UNCONFIRMED, _explain_other_end(own, finishers, origin, names))
-    elif quorum.is_cut_off:
+    if finishers and not any(own.has_same_model(each, origin) for each in finishers.values()):
+        return Verdict(Outcome.UNCONFIRMED, _explain_other_end(own, finishers, origin, names))
+    if quorum.is_cut_off:  # Even a finisher may be a newcomer on this side, which has never seen the other.
         detail = (
             f"this peer has lost contact with {_name(quorum.select(Presence.SILENT), names)} and with the node of the "
             "join link, so others may have ended on another model. Check this machine's connection, ask the organizer "
             "to start that node, and run the same command again"
         )
         return Verdict(Outcome.UNCONFIRMED, detail)
-    elif not (vote := quorum.count(same)).is_majority:
+    if not finishers and not (vote := quorum.count(same)).is_majority:
         why = _explain(own, {name: each for name, each in voters.items() if name not in same}, origin, names)
         return Verdict(Outcome.UNCONFIRMED, f"the peers did not end on one model: {vote.reason}; {why}")
     detail = "no other peer has finished together with this one"

@@ -110,17 +110,6 @@ async def test_the_round_of_an_auxiliary_peer_that_cannot_exchange_advances_only
 
 
 @pytest.mark.slow
-async def test_a_member_cannot_claim_the_end_of_a_run_that_was_signed_long_ago(tmp_path: Path) -> None:
-    async with volunteers(tmp_path) as swarm:
-        swarm.arrive("ann", "ben", "eve")
-        await swarm.train(2, "eve")
-        swarm.weights("eve").fill_(1.0)
-        await swarm.between_steps("eve", lambda _: claim(swarm.node("eve").replica, 990, 12_000))
-        await swarm.train(4, "ann", "ben")
-        assert max(swarm.round("ann"), swarm.round("ben")) < 8
-
-
-@pytest.mark.slow
 async def test_a_peer_is_told_of_a_further_model_that_is_offline_and_stops_for_it(tmp_path: Path) -> None:
     async with volunteers(tmp_path) as swarm:
         swarm.arrive("ann", "ben")

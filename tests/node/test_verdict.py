@@ -69,7 +69,7 @@ CLOSE_BEN = record("ben", model(0.01))
         ([[record("ben", model(0.3))]], False, False),
         ([[record("ben", model(stage=Stage.ENDED))]], True, True),
         ([[record("ben", model(0.3, Stage.FINAL)), record("cat", model()), record("dan", model())]], False, False),
-        ([[BEN, CAT, DAN], [record("ben", model(stage=Stage.FINAL))]], True, True),
+        ([[BEN, CAT, DAN], [record("ben", model(stage=Stage.FINAL))]], True, False),
         ([[record("ben", model(frozen=0.1))]], False, False),
         ([[record("ben", model(0.3), has_left=True)], [], [], []], False, False),
         ([[BEN, CAT, DAN], [BEN, record("cat", age_s=55)], [CLOSE_BEN]], False, False),
