@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 _REASONS = """
     address alone backoff banned blocked budget busy checksum diverged error far finished frozen gpu harmful
-    hours identity in-doubt init-hash lag late lost malformed non-finite outlier oversized paused proportion protocol
+    hours identity in-doubt init-hash lag late lost malformed non-finite oversized paused proportion protocol
     quota replayed rollback run self shapes silent starting state-sync stopping ticket
     too-many truncated uninvited unreachable
 """

@@ -207,7 +207,7 @@ class ModuloCodec:
     def norms(self, reply: Buffer, shape: Shape) -> list[float]:
         """Return the L2 norm of each row of the delta, as stated in the header of leg 3.
 
-        A partner cannot understate a norm to evade clipping, because `decode` scales each row to the stated norm.
+        A partner cannot understate a norm to evade a refusal, because `decode` scales each row to the stated norm.
         """
         norms: list[float] = _split_header(reply, shape[0])[0].ravel().tolist()
         return norms

@@ -11,7 +11,7 @@ directions of the basis are thus averaged four times per sweep. The slices still
 determine the count of work and the divergence.
 
 A basis is untrusted. It is sent as small integers, which both peers orthonormalize. Whatever the bytes, Q Qᵀ is
-therefore an orthogonal projection, and the norm of Δ is that of the factor, to which clipping applies.
+therefore an orthogonal projection, and the norm of Δ is that of the factor.
 """
 
 from __future__ import annotations

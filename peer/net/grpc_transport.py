@@ -82,7 +82,7 @@ REUSE_S = 0.75 * IDLE_S
 """Time for which a client reuses an idle connection. After that, the server might be about to close it."""
 
 MAX_IDLE_CONNECTIONS = 48
-"""Number of idle connections that a client keeps, which is enough for its neighbors, voters and witnesses."""
+"""Number of idle connections that a client keeps, which is enough for its neighbors, voters and donors."""
 
 LINGER_S = 2.0
 """Time, in seconds, to wait for sent messages to be delivered when a stream is closed."""
