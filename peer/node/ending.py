@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections import defaultdict
 from collections.abc import Callable
 from statistics import median_high, median_low
 from typing import Any
@@ -170,6 +171,7 @@ class Ending:
             logger.info("the other peers are offline; waiting up to %s for them", duration(waiting_s))
         progress_s = runtime.monotonic()
         convergence = Convergence()
+        by_partner = defaultdict[str, Convergence](Convergence)
         while self._is_averaging(revision):
             self._averager.matchmaker.retry_partners()
             await replica.queue.run(lambda _: replica.measure_fingerprint())
@@ -178,7 +180,7 @@ class Ending:
             if self._record_progress(partners):
                 progress_s = runtime.monotonic()
                 await self._follow_round(partners)
-            if self._record_distance(convergence, partners):
+            if self._record_distances(convergence, by_partner, partners):
                 progress_s = runtime.monotonic()
             left_s = progress_s + self._patience_s + self._absence_s - runtime.monotonic()
             is_overdue = left_s <= 0 and not self._sync.is_busy
@@ -385,12 +387,17 @@ class Ending:
         self._reached |= advanced
         return bool(advanced)
 
-    def _record_distance(self, convergence: Convergence, partners: list[Member]) -> bool:
-        """Return whether the partners that are needed for a majority have come closer."""
+    def _record_distances(
+        self, overall: Convergence, by_partner: defaultdict[str, Convergence], partners: list[Member]
+    ) -> bool:
+        """Return whether any partner has come closer. The median distance is only displayed."""
         own = self._replica.summary
-        origin = self._replica.status.origin
-        distance = median_low([own.distance(each.summary, origin) for each in partners] or [math.inf])
-        return distance < math.inf and convergence.add(distance, runtime.monotonic())
+        now_s = runtime.monotonic()
+        distances = {each.peer_id: own.distance(each.summary, self._replica.status.origin) for each in partners}
+        if (median := median_high(distances.values() or [math.inf])) < math.inf:
+            overall.add(median, now_s)
+        progress = [by_partner[name].add(each, now_s) for name, each in distances.items() if each < math.inf]
+        return any(progress)
 
     def _has_pending_peers(self) -> bool:
         """Return whether another peer may still need this one's model."""
@@ -401,7 +408,7 @@ class Ending:
             return True
         own = self._replica.summary
         origin = self._replica.status.origin
-        others = [each.summary for each in self._find_online()]
+        others = [each.summary for each in self._find_online() if each.summary.stage < Stage.FINAL]
         if own.stage is Stage.UNCONFIRMED:
             return any(each.stage < Stage.UNCONFIRMED for each in others)
         return not all(each.stage >= Stage.UNCONFIRMED and own.has_same_model(each, origin) for each in others)

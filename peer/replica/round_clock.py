@@ -213,11 +213,12 @@ class RoundClock:
     def recent_work_per_s(self) -> float:
         """Work done in the previous and the current round divided by their duration, in `Run.unit` per second.
 
-        The duration is at least `MIN_WINDOW_ROUNDS`, so that a few quick steps after a start do not pass for a speed.
+        The duration is at least `MIN_WINDOW_ROUNDS`, so that a few quick steps do not pass for a speed.
         """
         current_s = 0.0 if self.stage is Stage.ENDED else self.elapsed_s
-        min_s = 0.0 if self._last_round_s else MIN_WINDOW_ROUNDS * self.round_s
-        return (self._last_round_work + self.work) / max(self._last_round_s + current_s, min_s, 1e-6)
+        return (self._last_round_work + self.work) / max(
+            self._last_round_s + current_s, MIN_WINDOW_ROUNDS * self.round_s, 1e-6
+        )
 
     @property
     def round_steps(self) -> float:
