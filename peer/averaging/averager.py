@@ -653,7 +653,7 @@ class Averager:
 
     @property
     def has_strayed(self) -> bool:
-        """Whether this peer and most of its recent partners refuse each other as far, harmful or frozen.
+        """Whether this peer and most of its recent partners refuse each other as far or harmful.
 
         Averaging cannot bring such a peer back, so it has to download the state. The evidence is dropped whenever
         `ReplicaStatus.revision` changes. With a sole partner, the result is the same on both sides.

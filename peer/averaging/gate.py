@@ -52,8 +52,8 @@ RECENT_EXCHANGES = 32
 MIN_REFUSING = 3
 """Number of partners that must disagree with a peer before it has strayed, unless the swarm has fewer."""
 
-STRAY_REASONS = ("far", "frozen", "harmful", "proportion")
-"""The reasons for a refusal which show that one of the two peers has strayed."""
+STRAY_REASONS = ("far", "harmful", "proportion")
+"""The reasons for a refusal which show that one of the two peers has strayed. No download cures frozen weights."""
 
 HARMFUL = Refusal("harmful", "the partner's deltas have raised the training loss, so it is refused for some rounds")
 FROZEN = Refusal("frozen", "this peer's weights do not change; check that nothing overwrites them after a step")

@@ -24,15 +24,16 @@ pytestmark = [pytest.mark.virtual, pytest.mark.slow]
 RUN = peer.Run("refusals", rounds=20, round_seconds=16, exchange=peer.ExchangeConfig(per_round=12))
 NAMES = ("ann", "ben", "cat", "dan", "fay", "gus", "hal", "ida")
 BATCH = 16
+REFUSALS = (*STRAY_REASONS, "frozen")
 FEATURES = 32
 TEACHER = torch.randn(FEATURES, 16, generator=torch.Generator().manual_seed(0)) / 4
 
 
-def regression_loss(model: nn.Module, seed: int) -> Tensor:
+def regression_loss(model: nn.Module, seed: int, size: int = BATCH) -> Tensor:
     """Return the error of a model in imitating a noisy teacher, on a batch that the seed determines."""
     generator = torch.Generator().manual_seed(seed)
-    inputs = torch.randn(BATCH, FEATURES, generator=generator)
-    targets = (inputs @ TEACHER).sin() + 0.5 * torch.randn(BATCH, 16, generator=generator)
+    inputs = torch.randn(size, FEATURES, generator=generator)
+    targets = (inputs @ TEACHER).sin() + 0.5 * torch.randn(size, 16, generator=generator)
     return nn.functional.mse_loss(model(inputs), targets)
 
 
@@ -81,7 +82,7 @@ def named_by(scripts: Sequence[Script]) -> set[str]:
 async def assert_hardly_any_refusals(swarm: MemorySwarm, scripts: Sequence[Script]) -> None:
     verdicts = await swarm.end()
     applied = sum(len(each.events("exchange")) for each in scripts)
-    refused = sum(skip["reason"] in STRAY_REASONS for each in scripts for skip in each.events("skip"))
+    refused = sum(skip["reason"] in REFUSALS for each in scripts for skip in each.events("skip"))
     assert refused < 0.02 * (applied + refused)
     assert not named_by(scripts)
     assert all(verdicts.values())
