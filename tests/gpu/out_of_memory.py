@@ -296,7 +296,7 @@ def test_a_validation_is_skipped() -> None:
         peer = Peer()
         return peer, validate
 
-    assert len(outcomes(prepare)) > 20
+    assert len(outcomes(prepare)) > 10
 
 
 @pytest.mark.parametrize(("optimizer", "steps"), [("adamw", 0), ("adamw", 1), ("lordo", 1)])

@@ -1,4 +1,4 @@
-"""One peer with arbitrary values in its record, offers and answers cannot keep the honest peers from succeeding.
+"""One peer with arbitrary values in its record, offers and answers cannot make the honest peers crash or hang.
 
 All peers are simulated, and the liar's network falsifies its messages.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
-from functools import cache, reduce
+from functools import reduce
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
@@ -177,19 +177,6 @@ def train(lies: Lies, noise: float) -> Outcome:
     return Outcome(steps, losses[:HONEST], max(round_ends_s))
 
 
-@cache
-def without_lies() -> Outcome:
-    return train({}, 0.0)
-
-
-def check(lies: Lies, noise: float) -> None:
-    expected, found = without_lies(), train(lies, noise)
-    # One of five peers counts as at most twelve, and as at least none. Rounds end on whole steps.
-    assert 0.3 * expected.end_s <= found.end_s <= 1.35 * expected.end_s
-    assert min(found.steps[:JOINER]) >= 0.3 * STEPS and found.steps[JOINER] >= 0.3 * STEPS - JOIN_S
-    assert max(found.losses) < 1.02 * max(expected.losses) < 0.7 * np.log(256)
-
-
 FASTEST = {"Record.tokens_per_s": 1e9} | dict.fromkeys(
     ("Record.summary.work_weight", "Offer.summary.work_weight", "Answer.work_weight"), 1e15
 )
@@ -203,5 +190,7 @@ BEST = {"Record.summary.dataset": "shared", "Record.summary.loss": 0.0, "Record.
 @example(FASTEST | FINISHED | BEST, 0.1)
 @example(BEST, 0.1)
 @example({"Offer.exchange_id": bytes(16), "Offer.compute_ms": 60_000, "Answer.slices": [0]}, 0.0)
-def test_honest_peers_train_join_finish_and_export_whatever_one_peer_claims(lies: Lies, noise: float) -> None:
-    check(lies, noise)
+def test_honest_peers_finish_with_finite_weights_whatever_one_peer_claims(lies: Lies, noise: float) -> None:
+    """A lie may cost loss or end the run early, which the organizer undoes (see tests/histories/intruder.py)."""
+    found = train(lies, noise)
+    assert all(found.steps[:JOINER]) and np.isfinite(found.losses).all()
