@@ -108,7 +108,8 @@ def test_a_member_that_has_memorized_the_validation_set_moves_nobody(swarm: Proc
     assert swarm.events("eve", "round")[0]["round"] > swarm.manifest.rounds - 100
     for name in honest:
         assert swarm.events(name, "round")[-1]["round"] < 1000
-        assert swarm.peer_id("eve") not in {each["donor"] for each in swarm.events(name, "state-sync")}
+        decisions = [each for each in swarm.events(name, "state-decision") if each["source"] == swarm.peer_id("eve")]
+        assert {(each["replaced"], each["reason"]) for each in decisions} == {(False, "worse")}
 
 
 def test_an_organizer_finishes_a_run_early_and_extends_it_while_no_peer_is_online(swarm: ProcessSwarm) -> None:
