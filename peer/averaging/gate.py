@@ -23,7 +23,7 @@ from statistics import median_low
 from peer.averaging.partners import Partner, PartnerTable
 from peer.averaging.score import Effect
 from peer.errors import Refusal
-from peer.replica.weights_view import Checksum
+from peer.replica.checksum import Checksum
 
 MAX_RATIO = 2.5
 MIN_FAR_DIVERGENCE = 0.3

@@ -9,25 +9,15 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from peer.errors import ProtocolError
 from peer.replica.buffer_roles import norm_of_parameters
+from peer.replica.checksum import Checksum
 from peer.replica.state import State, Tensors, is_out_of_memory
 from peer.replica.weights_lock import WeightsLock
-
-
-class Checksum(NamedTuple):
-    """The sum of the bit patterns of all weights, and the round in which they were read.
-
-    Unlike the norm, it changes even if fine-tuning moves large weights by very little.
-    """
-
-    value: int
-    round: int
 
 
 class WeightsView:
