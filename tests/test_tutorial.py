@@ -42,7 +42,7 @@ def test_tutorial_commands_work_in_order(tmp_path: Path) -> None:
         assert "divergence" in output("peer status") and "divergence" in output("peer top")
         assert output("tail").count("\n") == 2 and "peerloom_loss" in output("curl")
         assert "bits per byte" in output("peer eval")
-        assert "2 peers" in output("peer export our-model")
+        assert "the current model of peer" in output("peer export our-model")
         assert output("python talk.py").startswith("Call me ")
         shell.wait_for_output("cat", "stopped (finished)")
         shell.stop_peers()

@@ -223,7 +223,11 @@ def test_a_connected_trainer_does_not_fill_the_disk(tmp_path: Path) -> None:
 def test_transformers_early_stopping_ends_the_run_and_keeps_the_best_checkpoint(tmp_path: Path) -> None:
     from transformers import EarlyStoppingCallback
 
-    settings = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
+    settings: dict[str, Any] = {
+        "load_best_model_at_end": True,
+        "metric_for_best_model": "loss",
+        "greater_is_better": True,
+    }
     trainer = make_trainer(tmp_path, eval_strategy="steps", eval_steps=1, save_steps=1, **settings)
     trainer.add_callback(EarlyStoppingCallback(2))
     swarm = peer.integrations.connect(trainer, make_swarm(tmp_path / "home", []))
