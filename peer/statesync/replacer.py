@@ -260,6 +260,7 @@ class StateReplacer:
         """
         view = self.view
         own = self.replica.state.counter
+        state = replace(state, counter=state.counter.prune(self.replica.known_members))
         losses = None
         try:
             state = self._choose_local_buffers(state, cancelled)

@@ -65,6 +65,19 @@ def test_a_trickle_of_invented_entries_is_bounded_and_leaves_room_for_members(ma
     assert len(counter.to_wire().keys) == max_unknown + 3
 
 
+@pytest.mark.parametrize("work", [0, 1, 10**9])
+def test_a_downloaded_counter_keeps_its_members_and_has_room_for_more(work: int) -> None:
+    downloaded = invent(range(MAX_ENTRIES - 1), work).add("ann", 50)
+    counter = downloaded.prune(["ann"]).add("ben", 7).merge(WorkCounter().add("cat", 3), [0], 1, ["ann", "cat"])
+    assert [counter.work_of(name) for name in ("ann", "ben", "cat")] == [50, 7, 3]
+    assert len(counter.to_wire().keys) == 3 + (MAX_UNKNOWN if work else 0)
+
+
+def test_a_downloaded_counter_keeps_the_work_of_former_members() -> None:
+    downloaded = invent(range(MAX_UNKNOWN), 5)
+    assert downloaded.prune([]) == downloaded and WorkCounter().prune([]) == WorkCounter()
+
+
 def test_members_that_this_peer_has_never_heard_of_are_counted() -> None:
     theirs = WorkCounter().add("absent", 5).add("just invited", 6)
     assert WorkCounter().merge(theirs, [0], 1, ["ann"], 64) == theirs

@@ -109,6 +109,18 @@ class WorkCounter:
         counts[list(slices)] = np.maximum(counts[list(slices)], theirs)
         return WorkCounter(keys, counts)
 
+    def prune(self, members: Iterable[str]) -> WorkCounter:
+        """Return a downloaded counter without empty entries, and with room for the members that are yet to come.
+
+        Of the entries that belong to none of `members`, the `MAX_UNKNOWN` largest ones are kept. The lower limit of an
+        invitation-only run does not apply, because the model holds the work of everyone who has ever been a member.
+        """
+        work = self._counts.max(axis=0, initial=0)
+        is_kept = work > 0
+        unknown = np.flatnonzero(is_kept & ~np.isin(self._keys, np.fromiter(map(_key_of, members), np.int64)))
+        is_kept[unknown[np.argsort(work[unknown], kind="stable")[:-MAX_UNKNOWN]]] = False
+        return WorkCounter(self._keys[is_kept], self._counts[:, is_kept])
+
     def to_wire(self) -> peer_pb2.WorkCounter:
         """Return the protobuf message."""
         differences = np.diff(self._counts, axis=0, prepend=0)
