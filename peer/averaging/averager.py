@@ -632,7 +632,8 @@ class Averager:
 
     def _compute_ms(self, slices: int) -> int:
         """Maximum time, in milliseconds, that this peer may spend computing without sending a message."""
-        return min(MAX_COMPUTE_MS, int(2000 * max(self._replica.status.step_s, slices * max(self._slice_s))) + 1000)
+        longest_s = max(self._replica.status.longest_step_s, slices * max(self._slice_s))
+        return min(MAX_COMPUTE_MS, int(2000 * longest_s) + 1000)
 
     def _reserve(self, exchange: Exchange, size_bytes: float) -> None:
         """Set the total cost of an exchange, and charge or refund the difference from its previous cost."""

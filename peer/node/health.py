@@ -128,7 +128,7 @@ class HealthMonitor:
             status = components.replica.status
             queue = components.replica.queue
             progress = (phase, status.step, 0 if phase is Phase.TRAINING else queue.turns)
-            step_s = status.step_s
+            step_s = status.longest_step_s
             is_idle = queue.is_idle
         self._silent_s = 0.0 if is_idle or progress != self._progress else self._silent_s + interval_s
         self._progress = progress

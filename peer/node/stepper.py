@@ -56,7 +56,7 @@ class Progress:
         steps: Number of inner steps taken in the current round.
         total_steps: Number of inner steps that this peer has taken in the run, including those before a restart.
         round_s: Duration of a round in seconds.
-        step_s: Typical duration of an inner step in seconds, or 0 before the first step.
+        step_s: Mean duration of an inner step in seconds, or 0 before the first step.
         work: The work of all peers that has reached this peer's model.
         budget: Total work after which the run ends, or None if there is no such limit.
         work_per_s: Throughput of this peer, in units of work per second.
@@ -141,7 +141,7 @@ class Stepper:
         self._has_late_schedule = state.tokens > 0  # until the script shows that its schedule does not start over
         self._first_lrs: list[float] | None = None
         self.poll()
-        self._step_began_s = runtime.monotonic()
+        self._step_began_s = self._step_due_s = runtime.monotonic()
         self._wait_for_next_step()  # The swarm's speed is estimated from the first step, so it is throttled too.
         self._constant_buffers.check(replica.revision)  # Some buffers change only in the first forward pass.
 
@@ -159,23 +159,23 @@ class Stepper:
             if replica.clock.round_is_over and not self.finished:
                 with defer_interrupt():
                     self._end_round()
+        replica.throttle.record_step(runtime.monotonic() - self._step_began_s)
         self._wait_for_next_step()
         return result
 
     def _wait_for_next_step(self) -> None:
         """Apply the deltas that have arrived, and idle for as long as `peer.replica.step_throttling` demands."""
         replica = self.replica
-        busy_s = runtime.monotonic() - self._step_began_s
 
         def seconds_left() -> float:
-            min_step_s = replica.min_step_s(busy_s)
-            if not min_step_s or self._node.is_leaving or not replica.may_step:
+            if not replica.min_step_s or self._node.is_leaving or not replica.may_step:
                 return 0.0
-            return self._step_began_s + min_step_s - runtime.monotonic()
+            return self._step_due_s + replica.min_step_s - runtime.monotonic()
 
         replica.queue.serve_while(seconds_left)
         self.poll()
         self._step_began_s = runtime.monotonic()
+        self._step_due_s = replica.throttle.find_due_s(self._step_due_s + replica.min_step_s, self._step_began_s)
 
     @profiled("end_round")
     def _end_round(self) -> None:

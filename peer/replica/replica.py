@@ -13,7 +13,6 @@ from contextlib import ExitStack
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain
 from statistics import fmean
 from typing import Any, Protocol
 
@@ -56,7 +55,7 @@ from peer.replica.state import (
 )
 from peer.replica.status import ReplicaStatus
 from peer.replica.step_queue import StepQueue
-from peer.replica.step_throttling import min_step_s
+from peer.replica.step_throttling import StepThrottle, min_step_s
 from peer.replica.weights_lock import WeightsLock
 from peer.run.amendment import Amendment
 from peer.run.definition import Run
@@ -77,7 +76,7 @@ Work counts as recent for this long plus `max_lag` rounds (see `StateSummary.rec
 """
 
 WEIGHT_KEY = "peer.work_weight"
-"""Key in `State.extra` of the work weight of a peer that has completed the run."""
+"""Key in `State.extra` of the work weight at the time of the checkpoint."""
 
 OPTIMIZER_KEY = "peer.optimizer"
 """Key in `State.extra` of the class name of the inner optimizer whose state has been saved."""
@@ -136,6 +135,7 @@ class Replica:
         sweep_s: Time in which this peer exchanges the whole model once, in seconds, or infinity.
         useful_sweep_s: The time below which faster sweeps gain almost nothing, at most a round, or 0 if it is unknown.
         outer: The gain, lag and learning rate multiplier that are currently in effect.
+        throttle: Spaces out the steps if the run sets ``max_steps_per_sweep``.
         bases: The bases in which exchanges project the matrices.
         is_auxiliary: Whether this is a `peer.replica.auxiliary.AuxiliaryReplica`.
     """
@@ -179,7 +179,7 @@ class Replica:
         self.sweep_s = math.inf
         self.useful_sweep_s = 0.0
         self._slowest_step_s = 0.0
-        self._busy_s = math.inf
+        self.throttle = StepThrottle(run.round_seconds)
         self._divergence: float | None = None
         self.outer = OuterSettings()
         self._steps_since_outer = 0
@@ -215,8 +215,9 @@ class Replica:
             tokens=state.tokens,
             shard=state.shard,
             step_s=clock.step_s,
+            longest_step_s=clock.longest_step_s,
             round_s=clock.round_s,
-            busy_s=min(self._busy_s, clock.step_s),
+            busy_s=min(self.throttle.busy_s or math.inf, clock.step_s),
             is_stalled=clock.is_stalled and not self._is_waiting,
             stage=self.stage,
         )
@@ -402,10 +403,13 @@ class Replica:
 
     def merge_work(self, own: WorkCounter, work: WorkCounter, slices: Sequence[int], slice_count: int) -> WorkCounter:
         """Return the result of `WorkCounter.merge` for the members that this replica knows. Any thread may call it."""
-        access = self.clock.amendment.access
-        members = chain(access.invited, self._sampled_ids)
-        max_unknown = MAX_UNINVITED if access.is_invitation_only else MAX_UNKNOWN
-        return own.merge(work, slices, slice_count, members, max_unknown)
+        max_unknown = MAX_UNINVITED if self.clock.amendment.access.is_invitation_only else MAX_UNKNOWN
+        return own.merge(work, slices, slice_count, self.known_members, max_unknown)
+
+    @property
+    def known_members(self) -> list[str]:
+        """The ids of this peer, of the invited members, and of a sample of those that train."""
+        return [self._peer_id, *self.clock.amendment.access.invited, *self._sampled_ids]
 
     @property
     def max_speed(self) -> float:
@@ -415,7 +419,7 @@ class Replica:
     @property
     def spreading_rounds(self) -> float:
         """Number of rounds for which work counts as recent. A peer completes at most one sweep per step."""
-        sweep_s = max(self.clock.step_s, self.sweep_s if self.sweep_s < math.inf else 0.0)
+        sweep_s = max(self.clock.longest_step_s, self.sweep_s if self.sweep_s < math.inf else 0.0)
         round_s = min(self.run.round_seconds or math.inf, self.clock.round_s or math.inf)
         return self.limits.max_lag + max(1.0, SPREADING_SWEEPS * sweep_s / round_s)
 
@@ -537,18 +541,20 @@ class Replica:
 
     @property
     def work_weight(self) -> float:
-        """The weight of this peer when models are averaged, which follows from its recent work per second."""
-        if (
-            self.stage > Stage.TRAINING and not self.clock.step_s
-        ):  # The peer has been restarted for the final averaging.
-            return self.cap_weight(self.state.extra.get(WEIGHT_KEY, 0.0))
-        return self.run.exchange.work_weight(self.outer.speed_scale * self.clock.recent_work_per_s, self.max_speed)
+        """The weight of this peer when models are averaged, which follows from its recent work per second.
 
-    def min_step_s(self, busy_s: float) -> float:
-        """Record that a step took `busy_s`, and return the shortest time between two starts (`step_throttling`)."""
+        A restarted peer keeps its saved weight for a round, or else its first partner would overwrite its model.
+        """
+        measured = self.run.exchange.work_weight(self.outer.speed_scale * self.clock.recent_work_per_s, self.max_speed)
+        saved = 0.0 if self._last_round else self.state.extra.get(WEIGHT_KEY, 0.0)
+        return max(measured, self.cap_weight(saved))
+
+    @property
+    def min_step_s(self) -> float:
+        """The shortest mean time between the starts of two steps, or 0 if there is none (see `step_throttling`)."""
         if not (max_steps := self.run.exchange.max_steps_per_sweep):
             return 0.0
-        self._busy_s = busy_s
+        busy_s = self.throttle.busy_s
         if not self.clock.step_s:  # A peer that stayed untrained for long would download the model of the others.
             return min_step_s(max_steps, busy_s, 0.0, 0.0)
         sweep_s = self.sweep_s if self._speeds.total > 1 and self.sweep_s < math.inf else 0.0
@@ -589,7 +595,7 @@ class Replica:
     def claims(self) -> Claims:
         """The training statistics that this peer publishes."""
         stats = self._last_round
-        speed = stats.tokens / stats.seconds if stats and stats.seconds else None
+        speed = self.clock.work_per_s if stats else None
         loss = stats.loss if stats and 0 <= stats.loss < math.inf else None
         is_idle = self.clock.is_stalled or self.stage > Stage.TRAINING or self._is_waiting
         return Claims(
@@ -597,7 +603,7 @@ class Replica:
             0.0 if is_idle else speed,
             state=self.summary,
             work=self.state.counter.work_of(self._peer_id),
-            step_work=stats.tokens / stats.steps if stats and stats.steps else None,
+            step_work=self.clock.mean_step_work if stats else None,
             sweep_s=self.sweep_s if self.sweep_s < math.inf else None,
         )
 
@@ -683,7 +689,7 @@ class Replica:
 
     def capture(self) -> State:
         """Return the complete state for a checkpoint, without copying tensors."""
-        extra = self.state.extra | ({WEIGHT_KEY: self.work_weight} if self.clock.stage is Stage.ENDED else {})
+        extra = self.state.extra | {WEIGHT_KEY: self.work_weight}
         extra[OPTIMIZER_KEY] = type(self._unwrapped_optimizer).__name__
         for hook in self.state_hooks:
             extra |= hook()
@@ -752,7 +758,7 @@ class Replica:
     def catch_up(self, state: State) -> None:
         """Copy another training state, preserving this peer's own totals and its position in the dataset."""
         own = self.state
-        extra = own.extra | {OPTIMIZER_KEY: state.extra.get(OPTIMIZER_KEY)}
+        extra = own.extra | {OPTIMIZER_KEY: state.extra.get(OPTIMIZER_KEY), WEIGHT_KEY: 0.0}
         self.load_state(replace(state, step=own.step, work=own.work, shard=own.shard, extra=extra))
         self.set_round(state.round)
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from statistics import fmean, median_low
 
 from peer.net.records.summary import Stage
 from peer.net.records.token_count import MIN_ROUNDS
 from peer.replica.state import State
+from peer.replica.step_timer import StepTimer
 from peer.run.amendment import Amendment
 from peer.run.definition import Run
 from peer.run.time_left import ProgressRate
@@ -20,7 +20,6 @@ MAX_LATE_ROUNDS = 4
 A peer that is delayed for longer catches up by downloading another peer's state instead.
 """
 
-RECENT_STEPS = 16
 MIN_WINDOW_ROUNDS = 1 / 4
 STALL_S = 10.0
 """A replica is considered stalled if its next step is overdue by more than this many seconds."""
@@ -41,7 +40,7 @@ class RoundClock:
         steps: Number of inner steps taken in the current round.
         work: Amount of data that this peer has processed in the current round, measured in `Run.unit`.
         step_work: Amount of data in the current step, measured in `Run.unit`.
-        step_s: Median duration of the recent steps in seconds, or 0 before the first step.
+        timer: Measures the recent steps.
         others_per_s: Combined throughput that the other peers report, in `Run.unit` per second. It is used only to
             predict the end of the run.
         is_scheduled: Whether the learning rate depends on the progress of the run.
@@ -51,15 +50,14 @@ class RoundClock:
         self.now = now or runtime.monotonic
         self.limits = run.limits
         self.amendment = Amendment()
-        self.others_per_s = self.step_s = 0.0
+        self.others_per_s = 0.0
+        self.timer = StepTimer(run.round_seconds)
         self.step_work = 0
         self.is_scheduled = run.schedule.kind != "constant"
         self._takes_steps = True
         self._run = run
         self._state = state
-        self._recent_s: list[float] = []
-        self._recent_work: list[int] = []
-        self._round_s = self._last_round_s = self._last_round_work = 0.0
+        self._round_s = 0.0
         self._due_s = 0.0
         self._others_rate: tuple[ProgressRate, float] | None = None
         self.resume()
@@ -102,17 +100,16 @@ class RoundClock:
         """
         state, due_s = self._state, self._due_s
         state.round += 1
-        self._last_round_s = self.elapsed_s
-        self._last_round_work = self.work
+        self._round_s = self.steps * self.step_s
         self.begin_round()
-        self._round_s = self._last_round_s
         if round_s := self._run.round_seconds:
             # A round ends before its deadline only if the token budget is exhausted.
             if self._began_s >= due_s:
                 self._round_s = max(round_s, self.step_s)
-            is_plausible = self.is_speed_known or self.step_s <= (self.limits.max_lag + 1) * round_s
-            if self.step_s > round_s and is_plausible:
-                missed = max(0, int(min(self._began_s - due_s, 2 * self.step_s) / round_s))
+            longest_s = self.longest_step_s
+            is_plausible = self.timer.count > 1 or longest_s <= (self.limits.max_lag + 1) * round_s
+            if longest_s > round_s and is_plausible:
+                missed = max(0, int(min(self._began_s - due_s, 2 * longest_s) / round_s))
                 state.round = min(state.round + missed, max(state.round, self.rounds))
                 due_s = due_s + missed * round_s
             if self._began_s - due_s < MAX_LATE_ROUNDS * round_s:
@@ -146,11 +143,8 @@ class RoundClock:
         state.work = state.work + work
         self.steps = self.steps + 1
         self.work = self.work + work
-        self._recent_work = [*self._recent_work[1 - RECENT_STEPS :], work]
-        recent_s = [*self._recent_s[1 - RECENT_STEPS :], max(1e-6, seconds)]
-        self.step_s = median_low(recent_s)
-        self._recent_s = recent_s
-        return recent_s[-1]
+        self.timer.record(seconds, work)
+        return seconds
 
     def record_others_rate(self, rate: ProgressRate | None) -> None:
         """Record the present progress of a typical other peer, or None if there is none."""
@@ -200,25 +194,34 @@ class RoundClock:
         return self.amendment.budget(self._run.tokens)
 
     @property
+    def step_s(self) -> float:
+        """Mean duration of the recent steps in seconds, or 0 before the first step."""
+        return self.timer.recent.step_s
+
+    @property
+    def longest_step_s(self) -> float:
+        """The longest time between two steps that has recurred recently, or 0 before the first step."""
+        return self.timer.recent.longest_s
+
+    @property
     def mean_step_work(self) -> float:
         """Mean amount of data in the recent steps, in `Run.unit`, or 0 before the first step."""
-        return fmean(self._recent_work or [0])
+        return self.timer.recent.step_work
 
     @property
     def work_per_s(self) -> float:
         """Throughput of the recent steps in `Run.unit` per second, or 0 before the first step."""
-        return self.mean_step_work / self.step_s if self._recent_s else 0.0
+        return self.timer.recent.work_per_s
 
     @property
     def recent_work_per_s(self) -> float:
-        """Work done in the previous and the current round divided by their duration, in `Run.unit` per second.
+        """Like `work_per_s`, but it falls while the next step is overdue.
 
-        The duration is at least `MIN_WINDOW_ROUNDS`, so that a few quick steps do not pass for a speed.
+        The work is divided by at least `MIN_WINDOW_ROUNDS`, so that a few quick steps do not pass for a speed.
         """
-        current_s = 0.0 if self.stage is Stage.ENDED else self.elapsed_s
-        return (self._last_round_work + self.work) / max(
-            self._last_round_s + current_s, MIN_WINDOW_ROUNDS * self.round_s, 1e-6
-        )
+        recent = self.timer.recent
+        overdue_s = 0.0 if self.stage is Stage.ENDED else max(0.0, self.now() - self._stepped_s - recent.longest_s)
+        return recent.work / max(recent.seconds + overdue_s, MIN_WINDOW_ROUNDS * self.round_s, 1e-6)
 
     @property
     def round_steps(self) -> float:
@@ -285,14 +288,9 @@ class RoundClock:
         return Stage.TRAINING if self._takes_steps else Stage.FOLLOWING
 
     @property
-    def is_speed_known(self) -> bool:
-        """Whether `step_s` is reliable. The first step also includes whatever the training loop did before it."""
-        return len(self._recent_s) > 1
-
-    @property
     def is_stalled(self) -> bool:
         """Whether the next step is overdue, for example because the training loop is evaluating or waiting for data."""
-        return 0 < 2 * self.step_s < self.now() - self._stepped_s - STALL_S and self.stage is Stage.TRAINING
+        return 0 < 2 * self.longest_step_s < self.now() - self._stepped_s - STALL_S and self.stage is Stage.TRAINING
 
     @property
     def completed(self) -> float:

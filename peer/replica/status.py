@@ -15,7 +15,7 @@ class ReplicaStatus(NamedTuple):
         weights: Whether the weights are newly initialized, trained or missing (see `StateSummary.weights`).
         revision: A counter that increases whenever the state is replaced or moved to another round. A delta or a
             command that was prepared for an earlier revision is outdated.
-        busy_s: Duration of a step without the idle time that `peer.replica.step_throttling` adds.
+        busy_s: Mean duration of a step without the idle time that `peer.replica.step_throttling` adds.
     """
 
     weights: WeightsStatus
@@ -29,6 +29,7 @@ class ReplicaStatus(NamedTuple):
     tokens: int
     shard: int
     step_s: float
+    longest_step_s: float
     round_s: float
     busy_s: float
     is_stalled: bool

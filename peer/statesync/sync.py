@@ -419,7 +419,7 @@ class StateSync:
             # are mapped from it, so a later download must not write to the same file.
             await self.fetcher.delete()
         if group is not None and decision.replaces:
-            await self._follow_holders(group, measuring_s + 2 * replica.status.step_s)
+            await self._follow_holders(group, measuring_s + 2 * replica.status.longest_step_s)
             if decision.reason == Cause.STRAYED:  # If this peer strays again, one of these donors may be the cause.
                 self._reject(candidate.sources, is_certain=False)
         elif decision.reason not in _OWN_FAULTS:

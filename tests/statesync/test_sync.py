@@ -147,7 +147,7 @@ async def test_a_lagging_peer_reaches_the_current_round_despite_stale_records_an
     slow = Joiner(hub, tmp_path, run=run)
     slow.replica.weights_status = "trained"
     slow.replica.move_to(50 - lag)
-    slow.replica.clock.step_s = busy_s
+    slow.replica.clock.timer.record(busy_s)
     await slow.network.start(refuse_calls)
     await slow.members.refresh()
     polling = asyncio.create_task(slow.sync.poll())
