@@ -44,4 +44,5 @@ def is_superseded(other: StateSummary, own: StateSummary, run: Run, amendment: A
         return other.generation < amendment.generation
     if run.has_ended(amendment, other.round, other.tokens):
         return False
-    return own.stage is Stage.TRAINING or own.round > other.round + run.exchange.max_lag
+    has_trained_on = own.stage is Stage.TRAINING or run.has_ended(amendment, own.round, own.tokens)
+    return has_trained_on or own.round > other.round + run.exchange.max_lag

@@ -52,7 +52,9 @@ QUORUM_KEY, SUCCESS_KEY = "peer.quorum", "peer.success"
 """Keys in `State.extra` of the quorum, and of the explanation of the verdict if the run has ended on this model."""
 
 AWAITS_ROLLBACK = Verdict(
-    Outcome.UNCONFIRMED, "the organizer has rolled the run back, but no peer has sent these weights; join again later"
+    Outcome.UNCONFIRMED,
+    "the organizer has rolled the run back, but no peer has sent these weights; join again later. If they are lost, "
+    "the organizer has to roll back to another checkpoint",
 )
 
 logger = logging.getLogger(__name__)
@@ -133,8 +135,10 @@ class Ending:
             await self._conclude_if_confirmed()
 
     async def reconsider(self) -> None:
-        """Succeed if a peer that has given up, but still serves its model, has come to agree with the others."""
-        if self._replica.stage is Stage.UNCONFIRMED:
+        """Revise the verdict of a peer that is still online, if the others have come to agree or have trained on."""
+        if self._is_overtaken:
+            await self._replica.queue.run(lambda _: self._replica.reopen())
+        elif self._replica.stage is Stage.UNCONFIRMED:
             await self._conclude_if_confirmed()
             if self.verdict.outcome is Outcome.ONE_MODEL:
                 logger.info("%s", self._verdict.detail)
@@ -248,6 +252,8 @@ class Ending:
         limit_s = active_s + MIN_SERVING_S + 8 * size_of(replica.state.model_tensors) / SERVING_BITS_PER_S
         while replica.stage >= Stage.UNCONFIRMED:
             await self._compare_records()
+            if self._is_overtaken:
+                return await self.reconsider()
             now_s = runtime.monotonic()
             readers = len(set(self._server.readers))
             if readers or self._sync.is_busy:
@@ -365,6 +371,15 @@ class Ending:
         status = self._replica.status
         is_current = status.revision == revision and status.weights != "missing"
         return is_current and status.stage in (Stage.FOLLOWING, Stage.ENDED)
+
+    @property
+    def _is_overtaken(self) -> bool:
+        """Whether this peer gave its verdict because all loops had ended early, but another one has trained on."""
+        own = self._replica.summary
+        if own.stage < Stage.UNCONFIRMED or self._replica.clock.stage is not Stage.FOLLOWING:
+            return False
+        online = [each.summary for each in self._find_online() if not self._members.is_auxiliary(each.peer_id)]
+        return any(each.stage in (Stage.TRAINING, Stage.ENDED) and each.tokens > own.tokens for each in online)
 
     @property
     def _awaits_rollback(self) -> bool:

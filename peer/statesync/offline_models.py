@@ -76,7 +76,7 @@ class OfflineModelAlarm:
     def _describe(self, holder: Member) -> str:
         access = self._members.amendment.access
         name = access.invited.get(holder.peer_id, f"peer {holder.peer_id[:8]}")
-        if holder.summary.stage is Stage.FINAL:
+        if self._members.is_finisher(holder.summary):
             return (
                 f"{name} has finished at round {holder.round} and is offline, so this peer's work is not part of the "
                 "final model. To get that model, ask them to come online with: peer join --serve"
