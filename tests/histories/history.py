@@ -12,7 +12,7 @@ from peer.events import EventRecord
 from peer.net.records.work_counter import WorkCounter
 from peer.run.amendment import Amendment
 from peer.system import runtime
-from tests.histories.faults import Fault
+from tests.histories.faults import Fault, LostDisk
 from tests.histories.generate import Plan
 from tests.histories.task import Model
 from tests.histories.work import Work
@@ -177,6 +177,15 @@ class History:
     def generation(self) -> int:
         """The generation of the latest rollback."""
         return self.amendments[-1][1].generation if self.amendments else 0
+
+    @property
+    def has_lost_its_model(self) -> bool:
+        """Whether the only copy of the run's model, or of a rollback's, was on a disk that has been destroyed."""
+        lost_s = max((each.at_s for each in self.faults if isinstance(each, LostDisk)), default=None)
+        if lost_s is None:
+            return False
+        survivors = [each for each in (*self.lives, *self.auxiliary_lives) if each.peer or each.started_s > lost_s]
+        return not any(each.saved is not None and each.generation == self.generation for each in survivors)
 
     def note(self, who: str, kind: Literal["fault", "process", "message", "event"], content: str | EventRecord) -> None:
         """Add a line to the timeline."""

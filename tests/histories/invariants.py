@@ -259,23 +259,29 @@ def every_peer_finishes(history: History) -> Iterator[Case]:
 def remaining_peers_agree(history: History) -> Iterator[Case]:
     """The peers that no fault disturbs around the end finish on one model and report it, however many have left.
 
-    Only those who are still with them at the end can outvote them.
+    Only those who are still with them at the end, or have finished the run behind a partition, can outvote them. A peer
+    whose loop ends at once cannot wait for one that it has not heard of.
     """
     last_lives = {life.peer: life for life in history.lives if life.started_s < history.reunion_s}.values()
     finished = [
         life for life in last_lives if life.ending == "finished" and life.model is not None and life.logged("start")
     ]
+    cut_off = {peer for each in history.faults if isinstance(each, Partition) for peer in each.group}
     end_s = min(
         (life.trained_until_s for life in history.lives if life.ending == "finished" and life.progress), default=0.0
     )
     stayed = [life for life in finished if _calm_s(history, life) + NOTICE_S <= max(end_s, NOTICE_S)]
+    stayed = [life for life in stayed if life.ended_s > TOGETHER_S]
+    apart = [life for life in finished if life.peer in cut_off and life not in stayed]
     for one, other in combinations(stayed, 2):
         if _have_failed_to_merge(history, one, other):
             yield f"{one.name} and {other.name} have stayed, but are {_divergence(history, one, other):.0%} apart"
         yield None
     members = [life for life in last_lives if any(history.contact_s(life, each, end_s, math.inf) for each in stayed)]
+    if any(each.is_one_model and each not in members for each in apart):
+        return  # The run has ended there first.
     agreeing = [life for life in stayed if not any(_has_kept_better(history, life, other) for other in stayed)]
-    if len(members) < 2 * len(agreeing):
+    if len({*members, *apart}) < 2 * len(agreeing):
         for life in agreeing:
             yield None if life.is_one_model else f"{life.name} has stayed, but does not report one model"
 
@@ -338,13 +344,17 @@ def nothing_is_left_behind(history: History) -> Iterator[Case]:
 
 
 def exceptions_are_expected(history: History) -> Iterator[Case]:
-    """A script fails only because of an injected exception, a full disk or an intruder. No exception is dropped."""
+    """A script fails only because of an injected exception, a full disk, another base model or an intruder.
+
+    No exception is dropped.
+    """
     yield None
     for error in history.errors:
         yield f"nobody has received {_describe(error)}"
     for life in (*history.lives, *history.auxiliary_lives):
         has_full_disk = any(isinstance(each, FullDisk) and each.peer == life.peer for each in history.faults)
         has_cause = has_full_disk or life.generation < history.generation * (not history.plan.is_honest)
+        has_cause |= history.plan.has_other_bases and "frozen parameter" in str(life.error)
         if life.error is None or _is_injected(life.error) or (has_cause and isinstance(life.error, ConfigError)):
             continue
         yield f"{life.name} has failed with {_describe(life.error)}"
@@ -497,7 +507,7 @@ def _calm_s(history: History, life: Life) -> float:
         if not each.is_harmless and (life.peer in getattr(each, "group", [each.peer]) or isinstance(each, Amend))
     ]
     is_lasting = any(isinstance(each, Error | FullDisk) and each.duration_s == math.inf for each in faults)
-    if is_lasting or history.plan.has_other_bases or history.unfinished:
+    if is_lasting or history.plan.has_other_bases or history.unfinished or history.has_lost_its_model:
         return math.inf
     return max([life.started_s if life.started_s > TOGETHER_S else 0.0, *(history.faults[each] for each in faults)])
 

@@ -64,7 +64,7 @@ async def _run(history: History, folder: Path) -> None:
     is_broken = any(+machine.conditions for machine in world.machines)
     is_broken |= not any(life.logged("start") for life in history.lives)
     is_broken |= FIRST_LARGE_SEED <= plan.seed < FIRST_AUXILIARY_SEED
-    history.can_agree = not (is_broken or plan.has_other_bases or history.unfinished)
+    history.can_agree = not (is_broken or plan.has_other_bases or history.unfinished or history.has_lost_its_model)
     if history.can_agree and not all(machine.lives[-1].is_one_model for machine in world.trainers):
         history.reunion_s = history.now_s
         history.note("all", "fault", "the peers are started again, and serve the model")
