@@ -108,7 +108,8 @@ class OpenExchanges:
     @property
     def is_busy(self) -> bool:
         """Whether no further exchange may be opened."""
-        return self.is_suspended or self._replica.status.is_stalled or len(self) >= self._max_open
+        status = self._replica.status
+        return self.is_suspended or status.is_stalled or status.is_starting or len(self) >= self._max_open
 
     @property
     def jobs(self) -> int:

@@ -219,6 +219,7 @@ class Replica:
             round_s=clock.round_s,
             busy_s=min(self.throttle.busy_s or math.inf, clock.step_s),
             is_stalled=clock.is_stalled and not self._is_waiting,
+            is_starting=self._is_starting,
             stage=self.stage,
         )
 
@@ -237,6 +238,11 @@ class Replica:
     def may_step(self) -> bool:
         """Whether the replica has been released, and has steps left to take."""
         return self.status.can_train(self._last_allowed_round)
+
+    @property
+    def _is_starting(self) -> bool:
+        is_released = bool(self._last_allowed_round) and self.stage is Stage.TRAINING
+        return is_released and not (self.clock.step_s or self.is_auxiliary)
 
     @property
     def _is_waiting(self) -> bool:

@@ -16,6 +16,8 @@ class ReplicaStatus(NamedTuple):
         revision: A counter that increases whenever the state is replaced or moved to another round. A delta or a
             command that was prepared for an earlier revision is outdated.
         busy_s: Mean duration of a step without the idle time that `peer.replica.step_throttling` adds.
+        is_starting: Whether the first step is under way. The replica has no work weight yet, so an exchange that began
+            now would undo the steps that are taken before it reads the weights.
     """
 
     weights: WeightsStatus
@@ -33,6 +35,7 @@ class ReplicaStatus(NamedTuple):
     round_s: float
     busy_s: float
     is_stalled: bool
+    is_starting: bool
     stage: Stage
 
     def can_train(self, last_round: int) -> bool:
