@@ -417,10 +417,13 @@ class Ending:
     def _has_pending_peers(self) -> bool:
         """Return whether another peer may still need this one's model."""
         # A peer has no record while it catches up, and may need the final weights after measuring its first download.
-        since_s = runtime.monotonic() - self._waiting_s
-        callers = {name for name, at_s in self._server.last_served_s.items() if at_s > since_s}
-        if callers - self._members.quorum.known.keys() - {each.peer_id for each in self._members.live}:
-            return True
+        # One that has left the quorum in order to download is sure to return, unlike an exporter.
+        members = self._members
+        present = members.quorum.known.keys() | {each.peer_id for each in members.live}
+        for name, served_s in self._server.last_served_s.items():
+            patience_s = MAX_PATIENCE_S if name in members.quorum.absent else self._waiting_s
+            if name not in present and runtime.monotonic() - served_s < patience_s:
+                return True
         own = self._replica.summary
         origin = self._replica.status.origin
         others = [each.summary for each in self._find_online() if each.summary.stage < Stage.FINAL]
