@@ -73,7 +73,8 @@ class ShadowTracers:
 
     def measure_work(self, life: Life) -> list[Work]:
         """Return the steps in each tensor of a model."""
-        return [self._ledger.trace(row) for row in self._tracers[life]]
+        ledger = self._ledger
+        return [ledger.trace(row)._replace(arriving=ledger.find_arriving(row)) for row in self._tracers[life]]
 
     def _flatten(self, model: Model) -> torch.Tensor:
         return torch.cat([model[name].detach() for name in self._names if name != BUFFER])

@@ -60,6 +60,22 @@ class Ledger:
         """Return the steps of a model that has the given tracers for the first steps, and none for the later ones."""
         return self.select(tracers > self._thresholds[self.peers[: len(tracers)]])
 
+    def find_arriving(self, tracers: NDArray[np.floating]) -> int:
+        """Return the steps that have begun to reach a model, and follow within a few periods on those that it contains.
+
+        An exchange moves the whole count, but only a part of the difference between the weights. If the peer that took
+        these steps then leaves, the rest never arrives.
+        """
+        peers = self.peers[: len(tracers)]
+        periods = self.periods[: len(tracers)]
+        is_contained = tracers > self._thresholds[peers]
+        is_arriving = np.zeros(len(tracers), np.bool_)
+        for peer in np.unique(peers):
+            last = np.flatnonzero(is_contained & (peers == peer)).max(initial=-1)
+            begun = last + 1 + np.flatnonzero(((tracers > 0) & (peers == peer))[last + 1 :])
+            is_arriving[begun] = periods[begun] < periods[begun[:1]].sum() + UNCOUNTED_SWEEPS
+        return self.select(is_arriving).steps
+
     def select(self, is_chosen: NDArray[np.bool_]) -> Work:
         """Return the steps for which a mask is True."""
         return Work(self, int.from_bytes(np.packbits(is_chosen, bitorder="little").tobytes(), "little"))
@@ -86,10 +102,15 @@ class Ledger:
 
 
 class Work(NamedTuple):
-    """The steps that a model contains, as a bit set of their numbers. All amounts are weighted by the batch size."""
+    """The steps that a model contains, as a bit set of their numbers. All amounts are weighted by the batch size.
+
+    Attributes:
+        arriving: The result of `Ledger.find_arriving`.
+    """
 
     ledger: Ledger
     steps: int
+    arriving: int = 0
 
     @property
     def total(self) -> int:
@@ -109,5 +130,5 @@ class Work(NamedTuple):
         recent = self.ledger.find_concurrent(self.steps, UNCOUNTED_SWEEPS * sweep_periods)
         return (
             (1 - COUNT_TOLERANCE) * self.ledger.sum_work(self.steps & ~recent),
-            (1 + COUNT_TOLERANCE) * self.ledger.sum_work(self.steps | recent),
+            (1 + COUNT_TOLERANCE) * self.ledger.sum_work(self.steps | recent | self.arriving),
         )
