@@ -10,7 +10,7 @@ from peer.events import Alarm, Event
 from peer.membership.member_list import MemberList
 from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Member
-from peer.net.records.summary import Stage, StateSummary
+from peer.net.records.summary import StateSummary
 from peer.replica.replica import Replica
 
 CHECK_S = 20.0
