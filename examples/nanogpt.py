@@ -109,7 +109,7 @@ def measure_validation_loss(model: nn.Module) -> float:
 
 def train(opt: peer.Optimizer, model: nn.Module) -> bool:
     """Train until the run ends, and return whether `model` is the swarm's final model."""
-    generator = torch.Generator().manual_seed(opt.shard + 1024 * opt.progress.total_steps)
+    generator = torch.Generator().manual_seed(opt.seed)
     while not opt.finished:
         set_lr(opt, opt.schedule_position())
         opt.step(loss=compute_gradients(model, generator))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import random
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -274,10 +275,19 @@ class Optimizer(torch.optim.Optimizer):
     def shard(self) -> int:
         """Index of the data shard that this peer should read, in ``range(Run.shards)``. It is not a rank.
 
-        Use it as a seed, or use `peer.ShardSampler`. The index can change during training if another peer is reading
-        the same shard.
+        To order a dataset, use `seed` or `peer.ShardSampler` instead. The index can change during training if another
+        peer is reading the same shard.
         """
         return self._stepper.shard
+
+    @property
+    def seed(self) -> int:
+        """A seed for the order of the data, which differs between peers, between ranks, and after a restart.
+
+        It changes with every step. Pass it to whatever draws the batches, once this optimizer has been created, as in
+        ``torch.manual_seed(opt.seed)``.
+        """
+        return derive_seed(self, 0) + find_rank()[0]
 
     @property
     def completed(self) -> float:
@@ -372,6 +382,15 @@ class Optimizer(torch.optim.Optimizer):
             self._final_tensors = {
                 name: each.detach().to("cpu", copy=True) for name, each in self._weights.items() if each not in wrapped
             }
+
+
+def derive_seed(opt: Optimizer, seed: int) -> int:
+    """Return a 31-bit seed that depends on `seed`, the peer's shard and its progress, but not on the rank.
+
+    A peer that has lost its disk counts its steps from 0 again, so the seed also depends on the round.
+    """
+    progress = opt.progress
+    return random.Random(f"{seed} {opt.shard} {progress.total_steps} {progress.round}").getrandbits(31)
 
 
 def _create_stepper(

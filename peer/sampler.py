@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterator, Sized
 
 import torch
 
 from peer.distributed.rendezvous import find_rank
-from peer.optimizer import Optimizer
+from peer.optimizer import Optimizer, derive_seed
 
 
 class ShardSampler(torch.utils.data.Sampler[int]):
@@ -40,12 +39,3 @@ class ShardSampler(torch.utils.data.Sampler[int]):
 
     def __len__(self) -> int:
         return len(self._dataset)
-
-
-def derive_seed(opt: Optimizer, seed: int) -> int:
-    """Return a 31-bit seed that depends on `seed`, the peer's shard and its progress, but not on the rank.
-
-    A peer that has lost its disk counts its steps from 0 again, so the seed also depends on the round.
-    """
-    progress = opt.progress
-    return random.Random(f"{seed} {opt.shard} {progress.total_steps} {progress.round}").getrandbits(31)

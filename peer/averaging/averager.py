@@ -359,6 +359,7 @@ class Averager:
             projections=exchange.projections,
             allowance_bits_per_s=pacer.allowance,
             summary=replace(self._replica.summary, fingerprint=None).to_wire(),
+            batches=self._replica.batches_hash,
         )
         if exchange.is_auxiliary:
             offer.one_bit = pacer.download_allowance >= ONE_BIT_RATIO * pacer.allowance
@@ -376,6 +377,7 @@ class Averager:
             is_free = set(answer.slices) <= set(self._open.free_slices(exchange.partner, except_for=[exchange]))
             protocol = self._begin(exchange, answer, offer.summary.work_weight, answer.work_weight)
             protocol.partner_work = protocol.parse_work(answer.counter)
+            self._observer.compare_batches(exchange.partner, answer.batches)
             self._pacers.select(exchange.is_local).record_offer(len(answer.slices))
             if not is_current:  # The partner has accepted a model that has been replaced or rolled back since.
                 exchange.abandon()
@@ -436,12 +438,14 @@ class Averager:
             round=own.round,
             compute_ms=self._compute_ms(len(slices)),
             work_weight=own.work_weight,
+            batches=self._replica.batches_hash,
             slices=slices,
             projections=choose_slices(offer.projections, self._find_projections(partner, len(slices)), len(slices)),
             swapped=should_swap(offer, self._pacers.select(is_local).allowance),
         )
         answer.one_bit = answer.swapped and admission.choose_one_bit(offer)
         protocol = self._begin(exchange, answer, own.work_weight, other.work_weight)
+        self._observer.compare_batches(partner, offer.batches)
         answer.counter.CopyFrom(protocol.own_work.to_wire())
         self._open.add(exchange)
         answer.retry_after_ms = int(1000 * admission.retry_after_s(partner, offer, None))

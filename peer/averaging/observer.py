@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections.abc import Callable
 from functools import partial
@@ -12,6 +13,7 @@ from peer.averaging.pacing import Pacers, SweepTimer
 from peer.membership.member_list import MemberList
 from peer.net.records.member import Claims
 from peer.net.records.summary import NON_IID_ADVICE, Stage
+from peer.replica.batch_fingerprint import SAME_BATCHES_ADVICE
 from peer.replica.replica import Replica
 from peer.system import runtime
 from peer.system.units import duration, rate
@@ -30,6 +32,8 @@ MAX_SWEEP_ROUNDS = 10
 
 REPORTED_EXCESS = 2.0
 """A peer is reported if it claims a speed that is this many times as high as the run's `max_speed`."""
+
+logger = logging.getLogger(__name__)
 
 
 class SwarmObserver:
@@ -51,6 +55,7 @@ class SwarmObserver:
         self._stats = stats
         self._pacers = pacers
         self._block_advice = block_advice
+        self._has_warned_of_batches = False
         self.sweeps = SweepTimer(pacers.main.slices, runtime.monotonic())
 
     async def run(self, update: Callable[[], None]) -> None:
@@ -69,6 +74,15 @@ class SwarmObserver:
                 self._check_upload()
                 self._check_partners()
             await asyncio.sleep(OBSERVE_S)
+
+    def compare_batches(self, partner: str, batches_hash: int) -> None:
+        """Warn once if a partner's script has begun with the same batches as this peer's."""
+        if batches_hash and batches_hash == self._replica.batches_hash and not self._has_warned_of_batches:
+            self._has_warned_of_batches = True
+            logger.warning(
+                f"this peer trains on the same batches as peer {partner[:8]}, so the two learn no more than one. "
+                f"{SAME_BATCHES_ADVICE}"
+            )
 
     def _observe_swarm(self) -> None:
         """Send the current estimates to the replica. Refused peers count as idle."""

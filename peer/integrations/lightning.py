@@ -23,8 +23,7 @@ from peer.integrations.changes import Changes
 from peer.integrations.final_model import FinalModel
 from peer.integrations.options import Options
 from peer.integrations.work import count_work
-from peer.optimizer import Optimizer
-from peer.sampler import derive_seed
+from peer.optimizer import Optimizer, derive_seed
 from peer.scheduler import Scheduler, can_follow
 from peer.swarm import Swarm, abort, reopen
 from peer.system.signals import release_warning_signal

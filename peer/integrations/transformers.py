@@ -19,8 +19,7 @@ from peer.integrations.changes import Changes
 from peer.integrations.final_model import FinalModel
 from peer.integrations.options import Options
 from peer.integrations.work import count_work
-from peer.optimizer import Optimizer
-from peer.sampler import derive_seed
+from peer.optimizer import Optimizer, derive_seed
 from peer.scheduler import Scheduler, can_follow
 from peer.swarm import Swarm, abort, handle_sigterm, reopen
 

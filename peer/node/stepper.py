@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from peer.errors import ConfigError
 from peer.net.records.summary import Stage
 from peer.node.node import Node
+from peer.replica.batch_fingerprint import BatchFingerprint
 from peer.replica.buffer_checks import ConstantBuffers
 from peer.replica.buffer_roles import BufferRoles
 from peer.replica.checkpoints import checkpoint
@@ -129,6 +130,9 @@ class Stepper:
         self.replica = replica = Replica(node.run, state, optimizer, options.offload, peer_id=node.members.peer_id)
         replica.state_hooks.append(self._collect_extra_state)
         replica.load_hooks.append(self._repair_other_optimizers)
+        self._batches = BatchFingerprint(model)
+        replica.step_hooks.append(self._identify_batches)
+        node.pause_hooks.append(self._batches.stop)
         validator = Validator(replica, options.eval_fn, node.events.write, lambda: in_eval_mode(model), node.home.path)
         validator.private_eval_fn = options.private_eval_fn
         validator.observer = options.observer
@@ -279,6 +283,10 @@ class Stepper:
                 "that counts its own steps has started over; wrap it in peer.Scheduler, or compute the learning rate "
                 "from opt.schedule_position()"
             )
+
+    def _identify_batches(self) -> None:
+        self._batches.count_step()
+        self.replica.batches_hash = self._batches.value
 
     def _read_lrs(self) -> list[float]:
         return [float(group.get("lr") or 0.0) for group in self._inner.param_groups]

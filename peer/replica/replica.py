@@ -132,6 +132,7 @@ class Replica:
         listeners: Functions that are called whenever the status has changed other than by a step.
         weights_status: See `ReplicaStatus.weights`.
         revision: See `ReplicaStatus.revision`.
+        batches_hash: See `peer.replica.batch_fingerprint`. It is set by the owner of the model.
         sweep_s: Time in which this peer exchanges the whole model once, in seconds, or infinity.
         useful_sweep_s: The time below which faster sweeps gain almost nothing, at most a round, or 0 if it is unknown.
         outer: The gain, lag and learning rate multiplier that are currently in effect.
@@ -171,6 +172,7 @@ class Replica:
         self.bases = Bases(state.weights, run.exchange_rank)
         self.weights_status: WeightsStatus = "initial" if run.init_hash in ("", state.init_hash) else "missing"
         self.revision = 0
+        self.batches_hash = 0
         self._last_allowed_round = 0
         self._last_stage: Stage | None = None  # the result of the final averaging
         self._fingerprint: Fingerprint | None = None
