@@ -205,11 +205,12 @@ class Optimizer(torch.optim.Optimizer):
         """End the run before its planned end, for example because the validation loss has stopped improving.
 
         On the organizer's peer, this method ends the run for all peers with the current round, as
-        ``peer run amend --finish-in 1`` does. On any other peer, it ends only this peer's loop and logs a warning. In
-        both cases, it blocks during the final averaging, and `finished` is True afterward. Call `finish` as usual.
+        ``peer run amend --finish-in 1`` does. On any other peer, or if that amendment cannot be made, it ends only
+        this peer's loop and logs a warning. In both cases, it blocks during the final averaging, and `finished` is True
+        afterward. Call `finish` as usual.
 
         Raises:
-            PeerError: If the peer has failed, or if the amendment cannot be saved.
+            PeerError: If the peer has failed.
         """
         self._averaged_buffers.reattach()
         end_run(self._swarm)

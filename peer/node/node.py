@@ -598,14 +598,15 @@ class Node:
         if self.has_left:
             return
         self._check_thread()
-        if is_organizer(self.home, self.run):
+        try:
+            if not is_organizer(self.home, self.run):
+                raise ConfigError("only the organizer's script can end the run for all")
             self.ask_members(self._sign_end)
-            self._parts.replica.queue.serve()
-        else:
+        except ConfigError as error:
             logger.warning(
-                "only the organizer's script can end the run for all, so this peer ends only its own loop; it follows "
-                "the other peers until they have finished"
+                f"this peer ends only its own loop, and follows the others until they have finished: {error}"
             )
+        self._parts.replica.queue.serve()
         self.finish()
 
     async def _sign_end(self, members: MemberList) -> None:
