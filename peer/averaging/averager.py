@@ -332,7 +332,7 @@ class Averager:
             self._reserve(exchange, self._pacers.select(exchange.is_local).slice_bytes)
 
     def _make_offer(self, exchange: Exchange, is_relayed: bool = False) -> Offer | None:
-        """Return the offer, or None if other exchanges have taken all slices while this peer was dialing.
+        """Return the offer, or None if this peer has become busy while it was dialing.
 
         Slices are chosen only now, so that they are not blocked by a partner that is distant or unreachable.
         """
@@ -341,7 +341,8 @@ class Averager:
         exchange.revision = self._replica.status.revision
         free = self._open.free_slices(exchange.partner)
         quota = self._open.slice_quota(exchange.partner, [each for each in self._open if each is not exchange])
-        if not (count := min(1 + pacer.affordable_slices, pacer.max_offer(len(free), self._rtt_s), quota)):
+        count = min(1 + pacer.affordable_slices, pacer.max_offer(len(free), self._rtt_s), quota)
+        if not count or self._replica.status.is_starting:
             exchange.declined = BUSY
             return None
         # Only the first few free slices are reserved. If there are other peers, the offer nevertheless lists all free

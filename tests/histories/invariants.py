@@ -13,7 +13,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from peer.errors import ConfigError
-from tests.histories.faults import Amend, Error, FullDisk, LostDisk, Partition, Stall
+from tests.histories.faults import Amend, DhtCut, Error, FullDisk, LostDisk, Partition, Stall, StreamCut
 from tests.histories.history import MORE_WORK, History, Life
 from tests.histories.work import UNCOUNTED_SWEEPS
 from tests.histories.world import InjectedError
@@ -259,14 +259,15 @@ def every_peer_finishes(history: History) -> Iterator[Case]:
 def remaining_peers_agree(history: History) -> Iterator[Case]:
     """The peers that no fault disturbs around the end finish on one model and report it, however many have left.
 
-    Only those who are still with them at the end, or have finished the run behind a partition, can outvote them. A peer
+    Only those who are still with them at the end, or have finished the run while cut off, can outvote them. A peer
     whose loop ends at once cannot wait for one that it has not heard of.
     """
     last_lives = {life.peer: life for life in history.lives if life.started_s < history.reunion_s}.values()
     finished = [
         life for life in last_lives if life.ending == "finished" and life.model is not None and life.logged("start")
     ]
-    cut_off = {peer for each in history.faults if isinstance(each, Partition) for peer in each.group}
+    cuts = [each for each in history.faults if isinstance(each, Partition | StreamCut | DhtCut)]
+    cut_off = {peer for each in cuts for peer in getattr(each, "group", [each.peer])}
     end_s = min(
         (life.trained_until_s for life in history.lives if life.ending == "finished" and life.progress), default=0.0
     )
