@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, SupportsIndex
 from weakref import WeakKeyDictionary
 
 import torch
@@ -19,13 +20,8 @@ from peer.node.stepper import Progress as Progress
 from peer.node.stepper import Stateful, Stepper, StepperOptions
 from peer.replica.buffer_checks import AveragedBuffers, BatchNormCheck
 from peer.replica.buffer_roles import BufferRoles as BufferRoles
-from peer.replica.model_checks import (
-    LoadGuard,
-    check_supported,
-    is_sharded,
-    local_tensor,
-    make_contiguous,
-)
+from peer.replica.model_checks import check_supported, is_sharded, local_tensor, make_contiguous
+from peer.replica.overwrites import OverwriteGuard
 from peer.replica.replica import Offload
 from peer.replica.state import Tensors, all_finite, copy_tensors, state_of
 from peer.replica.validator import EvalFn, ModelObserver
@@ -139,7 +135,8 @@ class Optimizer(torch.optim.Optimizer):
             raise
         if isinstance(optimizer, LoRDO):
             optimizer.update_interval = None  # Its bases now follow the local update of each round.
-        self._load_guard = LoadGuard(model, lambda: not self.finished)
+        components = swarm.node.components if is_leader else None
+        self._overwrites = OverwriteGuard(_find_wrapped(self._weights, optimizer), components and components.replica)
         self._notice_end()
         if is_leader:
             _warn_of_other_optimizers(self._weights, optimizer, swarm.run.outer)
@@ -173,10 +170,10 @@ class Optimizer(torch.optim.Optimizer):
         if not (closure is None or callable(closure)) or (work or 0) < 0:
             raise ConfigError("step() expects a callable closure and work >= 0; pass the loss as step(loss=loss)")
         self._clearings = 0
-        self._averaged_buffers.reattach()
         if closure is not None:
             closure = partial(self._run_closure, closure)
-        result = self._stepper.step(closure, *self._take_recorded(loss, work))
+        with self._taking_over(is_step=True):
+            result = self._stepper.step(closure, *self._take_recorded(loss, work))
         if self._batch_norm is not None:
             self._batch_norm.check()
         if self._final_tensors is not None:
@@ -196,8 +193,8 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             PeerError: If the peer has failed.
         """
-        self._averaged_buffers.reattach()
-        self._stepper.poll()
+        with self._taking_over():
+            self._stepper.poll()
         self._notice_end()
 
     def end_run(self) -> None:
@@ -210,8 +207,8 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             PeerError: If the peer has failed, or if the amendment cannot be saved.
         """
-        self._averaged_buffers.reattach()
-        end_run(self._swarm)
+        with self._taking_over():
+            end_run(self._swarm)
         self._notice_end()
 
     def finish(self) -> bool:
@@ -226,10 +223,8 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             PeerError: If the peer has failed.
         """
-        self._averaged_buffers.reattach()
-        is_one_model = finish(self._swarm)
-        self._load_guard.remove()
-        return is_one_model
+        with self._taking_over():
+            return finish(self._swarm)
 
     def record(self, loss: Tensor | float | None = None, work: int | None = None) -> None:
         """Provide the arguments of the next `step`, if a wrapper such as accelerate's calls it without arguments.
@@ -310,6 +305,10 @@ class Optimizer(torch.optim.Optimizer):
         else:
             super().__setattr__(name, value)
 
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
+        """Copy and pickle as the wrapped optimizer, because a copy cannot be part of the swarm."""
+        return self._inner.__reduce_ex__(1)  # Later protocols require the class of `self`.
+
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Reset the gradients.
 
@@ -347,6 +346,13 @@ class Optimizer(torch.optim.Optimizer):
 
     # ------------------------------------------------------------------
 
+    @contextmanager
+    def _taking_over(self, is_step: bool = False) -> Iterator[None]:
+        """Take in what the script has done to the model since the last call, before the enclosed call changes it."""
+        self._averaged_buffers.reattach()
+        with nullcontext() if self.finished else self._overwrites.calling(is_step):
+            yield
+
     def _run_closure(self, closure: Callable[[], Any]) -> Any:
         result = closure()
         self._averaged_buffers.reattach()
@@ -364,14 +370,17 @@ class Optimizer(torch.optim.Optimizer):
 
     def _notice_end(self) -> None:
         """Copy the final tensors that the script changes by itself, through a forward pass or another optimizer."""
-        if not self.finished:
-            return
-        self._load_guard.remove()
-        if self._final_tensors is None and self._swarm.end is not None:
-            wrapped = {each for group in self.param_groups for each in group["params"]}
+        if self.finished and self._final_tensors is None and self._swarm.end is not None:
+            wrapped = _find_wrapped(self._weights, self._inner)
             self._final_tensors = {
-                name: each.detach().to("cpu", copy=True) for name, each in self._weights.items() if each not in wrapped
+                name: each.detach().to("cpu", copy=True) for name, each in self._weights.items() if name not in wrapped
             }
+
+
+def _find_wrapped(weights: Tensors, optimizer: torch.optim.Optimizer) -> Tensors:
+    """Return the weights that an optimizer trains."""
+    wrapped = {each for group in optimizer.param_groups for each in group["params"]}
+    return {name: each for name, each in weights.items() if each in wrapped}
 
 
 def _create_stepper(
@@ -391,8 +400,8 @@ def _create_stepper(
 
 def _warn_of_other_optimizers(weights: Tensors, optimizer: torch.optim.Optimizer, outer: OuterConfig) -> None:
     """Name the settings for adversarial training if the script seems to have a second optimizer, as a GAN does."""
-    wrapped = {each for group in optimizer.param_groups for each in group["params"]}
-    others = [name for name, each in weights.items() if each.requires_grad and each not in wrapped]
+    wrapped = _find_wrapped(weights, optimizer)
+    others = [name for name, each in weights.items() if each.requires_grad and name not in wrapped]
     if others and (outer.gain != 1 or outer.max_lr_scale != 1):
         logger.warning(
             f"the wrapped optimizer does not train '{others[0]}'. If another optimizer trains it adversarially, as in "

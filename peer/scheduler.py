@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from copy import deepcopy
-from typing import Any
+from typing import Any, SupportsIndex
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
@@ -80,6 +80,10 @@ class Scheduler(LRScheduler):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Do nothing, because the state follows from the progress of the run."""
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
+        """Copy and pickle as the wrapped scheduler, because a copy cannot follow the run."""
+        return self._scheduler.__reduce_ex__(1)  # Later protocols require the class of `self`.
 
     def __getattr__(self, name: str) -> Any:
         """Forward any other attribute, such as ``last_epoch``, to the wrapped scheduler."""

@@ -36,10 +36,14 @@ def is_dense(tensor: Tensor) -> bool:
 
 
 def sample_tensor(tensor: Tensor, size: int) -> Tensor:
-    """Return about `size` evenly spaced elements, and at most twice as many, as float32 on the CPU."""
+    """Return a copy of `spaced_elements` as float32 on the CPU."""
+    return spaced_elements(tensor.detach(), size).to("cpu", torch.float32, copy=True)
+
+
+def spaced_elements(tensor: Tensor, size: int) -> Tensor:
+    """Return about `size` evenly spaced elements, and at most twice as many. The result may be a view."""
     # Row lengths are usually even, so an odd step avoids taking every sample from the same column.
-    step = tensor.numel() // size | 1
-    return tensor.detach().reshape(-1)[::step].to("cpu", torch.float32, copy=True)
+    return tensor.reshape(-1)[:: tensor.numel() // size | 1]
 
 
 def sample_signs(tensors: Mapping[str, Tensor]) -> dict[str, int]:

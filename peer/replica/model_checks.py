@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 
 import torch
 from torch import Tensor, nn
@@ -129,45 +129,6 @@ class FrozenGuard:
             )
         self._revision = revision
         self._sample = sample
-
-
-class LoadGuard:
-    """Makes ``load_state_dict`` fail for the trainable parameters, before it has changed any of them.
-
-    Exchanges would spread the loaded weights to the other peers, and the outer momentum would amplify the jump.
-
-    Args:
-        model: The model to protect. Its copies are not protected.
-        is_training: Function that returns False once loading is allowed again.
-    """
-
-    def __init__(self, model: nn.Module, is_training: Callable[[], bool]) -> None:
-        self._is_training = is_training
-        owners = [each for each in model.modules() if _trainable_names(each)]
-        self._handles = [each.register_load_state_dict_pre_hook(self) for each in owners]  # type: ignore[no-untyped-call]
-
-    def remove(self) -> None:
-        """Remove the hooks from the model."""
-        while self._handles:
-            self._handles.pop().remove()
-
-    def __call__(self, module: nn.Module, state_dict: Mapping[str, object], prefix: str, *_: object) -> None:
-        if self._is_training() and any(prefix + name in state_dict for name in _trainable_names(module)):
-            raise ConfigError(
-                "loading weights during training would damage the models of all peers; load initial weights before "
-                "creating peer.Optimizer, and other weights into a copy of the model. A peer resumes by itself"
-            )
-
-    def __reduce__(self) -> tuple[object, ...]:
-        """Replace this hook with a no-op (`"".format`) when the model is copied or pickled.
-
-        The copy can then load weights, and unpickling it does not require peerloom.
-        """
-        return getattr, ("", "format")
-
-
-def _trainable_names(module: nn.Module) -> list[str]:
-    return [name for name, each in module.named_parameters(recurse=False) if each.requires_grad]
 
 
 def make_contiguous(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:

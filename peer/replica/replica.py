@@ -281,10 +281,15 @@ class Replica:
 
         Such a replica takes no outer steps, which would update its anchor, so the anchor is set to the weights here.
         """
-        outer_step(self.state, gain=1.0, rate=1.0, scratch=self._scratch)
+        self.reset_momentum()
         self.clock.set_round(max(self.state.round, min(round, self.clock.amendment.last_round(self.run.rounds))))
         self._settle_work()
         self._notify()
+
+    def reset_momentum(self) -> None:
+        """Set the anchor to the weights."""
+        with self.lock.for_update():
+            outer_step(self.state, gain=1.0, rate=1.0, scratch=self._scratch)
 
     @profiled("fingerprint")
     def measure_fingerprint(self) -> None:

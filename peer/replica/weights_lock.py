@@ -7,7 +7,7 @@ GPU, where operations run asynchronously, `SideStream` enforces the same orderin
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import torch
@@ -68,7 +68,11 @@ CPU = torch.device("cpu")
 
 
 class WeightsLock:
-    """Reentrant lock on the weights that gives training priority over readers."""
+    """Reentrant lock on the weights that gives training priority over readers.
+
+    Attributes:
+        is_withheld: Function that returns True while the weights must not be sent to other peers.
+    """
 
     def __init__(self, device: torch.device = CPU) -> None:
         self.side = SideStream(device)
@@ -78,6 +82,11 @@ class WeightsLock:
         # Number of updates that hold the lock or are waiting for it. New readers wait until it is 0.
         self._wanted = 0
         self._waited_s = 0.0
+        self.is_withheld: Callable[[], bool] = bool
+
+    def withhold_while(self, condition: Callable[[], bool]) -> None:
+        """Set `is_withheld`, which is called from other threads."""
+        self.is_withheld = condition
 
     @contextmanager
     def for_update(self) -> Iterator[None]:

@@ -43,7 +43,8 @@ class WeightsView:
         """Run the enclosed operations on the side stream, so that they do not wait for the training step.
 
         Raises:
-            ProtocolError: If the device runs out of memory. This aborts an exchange without penalizing either peer.
+            ProtocolError: If the device runs out of memory, or if the weights are withheld. This aborts an exchange
+                without penalizing either peer.
         """
         try:
             with torch.cuda.stream(self._lock.side.stream):
@@ -53,6 +54,8 @@ class WeightsView:
                 raise
             detail = "this peer's device is out of memory; the exchange will be retried later"
             raise ProtocolError("busy", detail) from None
+        if self._lock.is_withheld():  # The script may have written the weights while they were being read.
+            raise ProtocolError("busy", "this peer's script has written to the weights, and has not taken a step yet")
 
     def read(self, function: Callable[[Tensors], Tensor]) -> Tensor:
         """Apply `function` to the weights. The result may be used only inside `computing`.

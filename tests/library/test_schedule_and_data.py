@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
-from copy import deepcopy
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -74,21 +72,6 @@ def test_a_loop_that_ends_long_before_its_schedule_is_reported(tmp_path: Path, s
     train(opt, peer.Scheduler(opt, lr_scheduler.LinearLR(opt, total_iters=steps), total_steps=steps), steps)
     opt.finish()
     assert any("poorly trained" in each for each in messages) == is_reported
-
-
-def test_weights_can_be_loaded_into_a_copy_or_after_training_but_not_into_the_swarm(tmp_path: Path) -> None:
-    model = nn.Sequential(nn.Linear(2, 2))
-    swarm = peer.Swarm(RUN, tmp_path, organize=False, network=MemoryNetwork(MemoryHub(), "ann"))
-    opt = peer.Optimizer(swarm, model, optim.SGD(model.parameters(), lr=0.1))
-    before = deepcopy(model.state_dict())
-    for module in (model, model[0]):
-        with pytest.raises(peer.PeerError, match="before creating"):
-            module.load_state_dict({name: each + 1 for name, each in module.state_dict().items()})
-    torch.testing.assert_close(model.state_dict(), before)
-    deepcopy(model).load_state_dict(before)
-    assert b"peer" not in pickle.dumps(model)
-    opt.finish()
-    model.load_state_dict(before)
 
 
 def test_the_sampler_has_a_new_order_for_each_peer_epoch_and_restart(tmp_path: Path) -> None:
