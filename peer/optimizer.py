@@ -282,8 +282,8 @@ class Optimizer(torch.optim.Optimizer):
     def schedule_position(self) -> float:
         """Return `completed`, and record that the script's learning rate depends on it.
 
-        A peer that joins late then does not warn of a schedule that has started over. Instead, it warns if the training
-        loop ends long before the schedule.
+        The peer then does not warn of a schedule that counts its own steps. Instead, it warns if the training loop ends
+        long before the schedule.
         """
         self._stepper.declare_schedule()
         return self.completed

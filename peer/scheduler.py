@@ -8,6 +8,7 @@ from typing import Any, SupportsIndex
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from peer.errors import ConfigError
+from peer.node.schedule_check import PLATEAU_PROBLEM
 from peer.optimizer import Optimizer
 
 
@@ -24,7 +25,7 @@ class Scheduler(LRScheduler):
         total_steps: The number of calls to ``scheduler.step()`` for which the schedule was designed.
 
     Raises:
-        PeerError: If the scheduler depends on a metric, or if `total_steps` is not positive.
+        PeerError: If the scheduler is not PyTorch's or depends on a metric, or if `total_steps` is not positive.
 
     Example:
         ```python
@@ -38,9 +39,7 @@ class Scheduler(LRScheduler):
 
     def __init__(self, opt: Optimizer, scheduler: LRScheduler, total_steps: int) -> None:
         if not can_follow(scheduler):
-            raise ConfigError(
-                f"{type(scheduler).__name__} cannot follow the run; save it with opt.register_state() instead"
-            )
+            raise ConfigError(_explain_refusal(scheduler))
         if total_steps < 1:
             raise ConfigError(f"total_steps must be at least 1, but got {total_steps}")
         self.optimizer = scheduler.optimizer
@@ -93,3 +92,18 @@ class Scheduler(LRScheduler):
 def can_follow(scheduler: object) -> bool:
     """Return whether a scheduler depends only on the number of its steps."""
     return isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
+
+
+def _explain_refusal(scheduler: object) -> str:
+    if isinstance(scheduler, ReduceLROnPlateau):
+        return f"{PLATEAU_PROBLEM}. To keep it anyway, do not wrap it, and save it with opt.register_state()"
+    example = "lr = get_lr(int(opt.schedule_position() * total_steps))"
+    if hasattr(scheduler, "step_update"):  # timm's schedulers are told their position, in both units.
+        example = (
+            "scheduler.step(int(opt.schedule_position() * epochs)) and "
+            "scheduler.step_update(int(opt.schedule_position() * epochs * updates_per_epoch))"
+        )
+    return (
+        f"{type(scheduler).__name__} is not a PyTorch LRScheduler, so it cannot be wrapped; give it the position in "
+        f"the run instead of the script's own count. Before each step, run: {example}"
+    )

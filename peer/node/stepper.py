@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from peer.errors import ConfigError
 from peer.net.records.summary import Stage
 from peer.node.node import Node
+from peer.node.schedule_check import ScheduleCheck
 from peer.replica.buffer_checks import ConstantBuffers
 from peer.replica.buffer_roles import BufferRoles
 from peer.replica.checkpoints import checkpoint
@@ -138,8 +139,8 @@ class Stepper:
         self._restore_groups()
         if MODULES_KEY in state.extra:
             model.load_state_dict(state.extra[MODULES_KEY], strict=False)
-        self._has_late_schedule = state.tokens > 0  # until the script shows that its schedule does not start over
-        self._first_lrs: list[float] | None = None
+        self._schedule_check = ScheduleCheck(optimizer)
+        self._has_stepped = False
         self.poll()
         self._step_began_s = runtime.monotonic()
         self._wait_for_next_step()  # The swarm's speed is estimated from the first step, so it is throttled too.
@@ -211,7 +212,6 @@ class Stepper:
             if name in (saved := self.replica.state.extra):
                 restore_object(stateful, saved[name])
                 if isinstance(stateful, torch.optim.lr_scheduler.LRScheduler):
-                    self._has_late_schedule = False
                     self._restore_groups()  # The scheduler's constructor has reset them.
             # Report an unserializable state now instead of when the first checkpoint is saved.
             checkpoint.encode_tree(stateful.state_dict(), name, {})
@@ -223,7 +223,7 @@ class Stepper:
 
     def declare_schedule(self) -> None:
         """Record that the script's learning rate follows the progress of the run."""
-        self._has_late_schedule = False
+        self._schedule_check.disable()
         self.replica.declare_schedule()
 
     def updating(self) -> AbstractContextManager[None]:
@@ -268,20 +268,11 @@ class Stepper:
         )
 
     def _check_script(self) -> None:
-        """Check what the script has done since the constructor, and whether its schedule has started over."""
-        if self._first_lrs is None:
+        """Check what the script has done since the constructor, and whether its schedule follows the run."""
+        if not self._has_stepped:
             self.check_unchanged()
-            self._first_lrs = self._read_lrs()
-        elif self._has_late_schedule and self._read_lrs()[: len(self._first_lrs)] != self._first_lrs:
-            self._has_late_schedule = False
-            logger.warning(
-                "this script changes the learning rate itself, but it was started in the middle of the run. A schedule "
-                "that counts its own steps has started over; wrap it in peer.Scheduler, or compute the learning rate "
-                "from opt.schedule_position()"
-            )
-
-    def _read_lrs(self) -> list[float]:
-        return [float(group.get("lr") or 0.0) for group in self._inner.param_groups]
+            self._has_stepped = True
+        self._schedule_check.check(self._registered.values())
 
     def _repair_other_optimizers(self) -> None:
         """Zero the non-finite state of registered optimizers, which would corrupt the recovered weights."""

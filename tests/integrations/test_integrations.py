@@ -282,7 +282,7 @@ def test_trl_with_a_peft_config_trains_and_saves_only_the_adapters_of_a_bfloat16
     assert values(records, "validation", "loss")[-1] == pytest.approx(after, rel=1e-2) and after < before
     loaded = checkpoint.load(tmp_path / "home", swarm.run.run_id)
     assert loaded and all("lora_" in name for name in loaded.state.model_tensors)
-    assert not [each for each in messages if "started over" in each]
+    assert not [each for each in messages if "learning rate itself" in each]
 
 
 @pytest.mark.slow

@@ -171,7 +171,7 @@ def test_a_slow_starter_and_a_killed_peer_end_on_one_model_that_beats_a_single_p
     assert ann == pytest.approx(ben, rel=0.02)
     assert max(ann, ben) < alone
     assert "resuming at round" in processes.log("resumed")
-    assert "too slow" not in processes.log("ben") and "started over" not in processes.log("ben")
+    assert "too slow" not in processes.log("ben") and "learning rate itself" not in processes.log("ben")
 
 
 @pytest.mark.realtime

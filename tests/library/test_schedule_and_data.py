@@ -55,14 +55,69 @@ def test_a_schedule_is_stretched_over_the_run_and_continues_in_a_new_process(tmp
     assert not [each for each in messages if "peer.Scheduler" in each]
 
 
-def test_a_schedule_that_starts_over_in_the_middle_of_a_run_is_reported_once(tmp_path: Path) -> None:
+class PositionalScheduler:
+    """A linear decay with the interface of timm's schedulers, which are told their position in epochs and updates."""
+
+    def __init__(self, optimizer: optim.Optimizer, length: int, t_in_epochs: bool) -> None:
+        self.optimizer = optimizer
+        self.length = length
+        self.t_in_epochs = t_in_epochs
+
+    def step(self, epoch: int, metric: float | None = None) -> None:
+        if self.t_in_epochs:
+            self.optimizer.param_groups[0]["lr"] = 1 - epoch / self.length
+
+    def step_update(self, num_updates: int, metric: float | None = None) -> None:
+        if not self.t_in_epochs:
+            self.optimizer.param_groups[0]["lr"] = 1 - num_updates / self.length
+
+
+@pytest.mark.parametrize(("length", "t_in_epochs"), [(8, True), (80, False)])
+def test_the_advice_for_a_scheduler_of_timm_gives_its_schedule_across_a_restart(
+    tmp_path: Path, length: int, t_in_epochs: bool
+) -> None:
     messages = collect_messages()
-    for count in (0, 1):
+    rates = []
+    for _ in range(2):
+        opt = start(tmp_path)
+        scheduler: Any = PositionalScheduler(opt, length, t_in_epochs)
+        with pytest.raises(peer.PeerError, match="not a PyTorch LRScheduler") as caught:
+            peer.Scheduler(opt, scheduler, total_steps=length)
+        advice = str(caught.value).partition("run: ")[2].replace(" and ", "\n")
+        for _ in range(8):
+            exec(advice, {"opt": opt, "scheduler": scheduler, "epochs": 8, "updates_per_epoch": 10})
+            rates.append(opt.param_groups[0]["lr"])
+            opt.step()
+        opt.finish()
+    assert rates == pytest.approx([1 - step * length // 16 / length for step in range(16)])
+    assert not [each for each in messages if "learning rate itself" in each]
+
+
+@pytest.mark.parametrize("follows_run", [False, True])
+def test_a_learning_rate_that_counts_own_steps_is_reported_once_per_start(tmp_path: Path, follows_run: bool) -> None:
+    messages = collect_messages()
+    for starts in (1, 2):
         opt = start(tmp_path)
         assert opt.completed < 1  # Reading the progress does not mean that the schedule follows it.
-        train(opt, lr_scheduler.ExponentialLR(opt, 0.9), 5)
+        for step in range(5):
+            opt.param_groups[0]["lr"] = 0.9 ** (int(opt.schedule_position() * 16) if follows_run else step)
+            opt.step()
         opt.finish()
-        assert sum("peer.Scheduler" in each for each in messages) == count
+        assert sum("schedule_position()" in each for each in messages) == (0 if follows_run else starts)
+
+
+def test_a_plateau_scheduler_is_not_wrapped_and_warns_when_it_first_acts(tmp_path: Path) -> None:
+    messages = collect_messages()
+    opt = start(tmp_path)
+    scheduler = lr_scheduler.ReduceLROnPlateau(opt, patience=0)
+    with pytest.raises(peer.PeerError, match="own metric"):
+        peer.Scheduler(opt, scheduler, total_steps=16)
+    opt.register_state("scheduler", scheduler)
+    for _ in range(4):
+        opt.step()
+        scheduler.step(1.0)
+    opt.finish()
+    assert ["own metric" in each for each in messages if "learning rate" in each] == [True]
 
 
 @pytest.mark.parametrize(("steps", "is_reported"), [(4, True), (15, False)])
