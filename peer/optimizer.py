@@ -20,7 +20,7 @@ from peer.node.stepper import Progress as Progress
 from peer.node.stepper import Stateful, Stepper, StepperOptions
 from peer.replica.buffer_checks import AveragedBuffers, BatchNormCheck
 from peer.replica.buffer_roles import BufferRoles as BufferRoles
-from peer.replica.model_checks import check_supported, is_sharded, local_tensor, make_contiguous
+from peer.replica.model_checks import check_initialized, check_supported, is_sharded, local_tensor, make_contiguous
 from peer.replica.overwrites import OverwriteGuard
 from peer.replica.replica import Offload
 from peer.replica.state import Tensors, all_finite, copy_tensors, state_of
@@ -109,12 +109,14 @@ class Optimizer(torch.optim.Optimizer):
         buffers: BufferRoles | None = None,
     ) -> None:
         check_supported(model, optimizer, buffers)
+        state = state_of(model, roles=buffers)
+        check_initialized(state)
         make_contiguous(model, optimizer)
         self._model = model
         self._inner = optimizer
         self._swarm = swarm.open()
         _warn_of_shared_thread(swarm)
-        self._weights = state_of(model, roles=buffers).weights
+        self._weights = state.weights
         self._averaged_buffers = AveragedBuffers(model, self._weights)
         is_leader = swarm.job is None or swarm.job.is_leader
         self._batch_norm = BatchNormCheck(model, self._weights) if is_leader and swarm.run.exchange.non_iid else None

@@ -139,7 +139,7 @@ def _explain(
     if unrelated := [name for name in final if others[name].init_hash != own.init_hash]:
         return (
             f"{_name(unrelated, names)} started from other weights, and neither side has found the other's model as "
-            f"good as its own. {NON_IID_ADVICE}"
+            f"good as its own; in a new run, initialize all peers from the same seed or file. {NON_IID_ADVICE}"
         )
     if final:
         apart = median_low(own.fingerprint.distance(each, origin) for each in final.values())

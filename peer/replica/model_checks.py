@@ -12,10 +12,12 @@ from torch import Tensor, nn
 from peer.errors import ConfigError
 from peer.replica.buffer_roles import BufferRoles, strip_role
 from peer.replica.frozen import find_changed, sample_values
-from peer.replica.state import Tensors, state_of
+from peer.replica.state import State, Tensors, state_of
 
 _OWN_WEIGHTS = re.compile("ScheduleFree|Lookahead|MADGRAD|DAdaptAdaGrad|^Ranger", re.IGNORECASE)
 """Optimizers that compute the weights from their own copy, which the deltas of other peers do not reach."""
+
+_AFTER_TO_EMPTY = "After to_empty() or torch.empty(), initialize or load every tensor before creating peer.Optimizer"
 
 logger = logging.getLogger(__name__)
 
@@ -26,13 +28,16 @@ def check_supported(model: nn.Module, optimizer: torch.optim.Optimizer, roles: B
         raise ConfigError("peer.Optimizer expects a Swarm, an nn.Module and a torch.optim.Optimizer, in that order")
     if wrappers := _module_classes(model) & {"FullyShardedDataParallel", "DeepSpeedEngine"}:
         raise ConfigError(f"{min(wrappers)} is not supported; use DistributedDataParallel, or FSDP2's fully_shard")
-    if any(nn.parameter.is_lazy(each) or each.is_meta for each in model.parameters()):
-        raise ConfigError("the model has uninitialized parameters; materialize them, or run one forward pass first")
-    state, known = state_of(model, roles=roles), set(model.parameters())
-    if not any(each.requires_grad for each in known):
+    _check_materialized(model)
+    state = state_of(model, roles=roles)
+    if not any(each.requires_grad for each in model.parameters()):
         raise ConfigError("the model has no trainable parameters; set requires_grad on at least one")
-    if any(each not in known for group in optimizer.param_groups for each in group["params"]):
-        raise ConfigError("the optimizer has parameters outside the model; put all modules in an nn.ModuleList")
+    if outside := find_outside(model, optimizer):
+        raise ConfigError(
+            f"the optimizer trains a parameter of shape {tuple(outside[0].shape)} outside the model, which would "
+            "differ between peers. If it belongs to another module, such as a loss, pass nn.ModuleList([model, other]) "
+            "to peer.Optimizer. With a Trainer, make that module an attribute of the trainer or the LightningModule"
+        )
     if len({each.device for each in state.weights.values()}) > 1:
         raise ConfigError("the trainable parameters are on several devices; move them to a single device")
     if found := next(filter(_OWN_WEIGHTS.search, _class_names(optimizer)), None):
@@ -48,12 +53,44 @@ def check_supported(model: nn.Module, optimizer: torch.optim.Optimizer, roles: B
         if weight.dtype != torch.float32:
             raise ConfigError(f"'{name}' must be float32, but got {weight.dtype}; use model.float() and autocast")
         if not weight.requires_grad and not local.isfinite().all():
-            raise ConfigError(f"buffer '{strip_role(name)}' is not finite, so it cannot be averaged; make it 'local'")
+            raise ConfigError(
+                f"buffer '{strip_role(name)}' is not finite and cannot be averaged; initialize it, or make it 'local'"
+            )
     for name, buffer in state.buffers.items():
         if not _survives_float32(buffer):
             raise ConfigError(
-                f"buffer '{strip_role(name)}' has NaN, or cannot be sent as float32; register it with persistent=False"
+                f"buffer '{strip_role(name)}' has NaN, or cannot be sent as float32; initialize it, or register it "
+                "with persistent=False"
             )
+
+
+def check_initialized(state: State) -> None:
+    """Raise `ConfigError` if a parameter has values that no initialization gives, and training would seem to diverge.
+
+    Uninitialized memory often holds NaN, or numbers whose squares overflow. Frozen parameters are only sampled.
+    """
+    trained = {name: local_tensor(each.detach()) for name, each in state.weights.items() if each.requires_grad}
+    names = [name for name, each in trained.items() if not torch.linalg.vector_norm(each).isfinite()]
+    names += [name for name, sample in sample_values(state.fixed).items() if sample.isnan().any()]
+    if names:
+        raise ConfigError(
+            f"'{names[0]}' contains NaN, infinity or huge values before any training; check the file from which it was "
+            f"loaded. {_AFTER_TO_EMPTY}"
+        )
+
+
+def find_outside(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[Tensor]:
+    """Return the parameters of an optimizer that are not in the model."""
+    known = set(model.parameters())
+    return [each for group in optimizer.param_groups for each in group["params"] if each not in known]
+
+
+def _check_materialized(model: nn.Module) -> None:
+    for name, tensor in model.state_dict(keep_vars=True).items():
+        if nn.parameter.is_lazy(tensor):
+            raise ConfigError(f"'{name}' is uninitialized, because its module is lazy; run one forward pass first")
+        if isinstance(tensor, Tensor) and tensor.is_meta:
+            raise ConfigError(f"'{name}' is on the meta device; call model.to_empty() first. {_AFTER_TO_EMPTY}")
 
 
 def is_sharded(model: nn.Module) -> bool:

@@ -174,6 +174,12 @@ def test_a_profiler_shows_everything_that_runs_on_the_training_thread(tmp_path: 
     assert [event.name for event in ranges if event.cpu_parent is None] == ["peer::step"] * STEPS
 
 
+def with_bias(value: float, is_trained: bool = True) -> nn.Module:
+    model = nn.Linear(2, 2)
+    nn.init.constant_(model.bias.requires_grad_(is_trained), value)
+    return model
+
+
 def sharded() -> Any:
     return type("FullyShardedDataParallel", (nn.Linear,), {})(2, 2)  # The real one needs a GPU.
 
@@ -184,6 +190,10 @@ def sharded() -> Any:
         (sharded, "FSDP"),
         (lambda: small_cnn().bfloat16(), "bfloat16"),
         (lambda: nn.LazyLinear(2), "uninitialized"),
+        (lambda: nn.Linear(2, 2, device="meta"), "'weight' is on the meta device"),
+        (lambda: with_bias(torch.nan), "'bias' contains NaN.*to_empty"),
+        (lambda: with_bias(1e30), "'bias' contains NaN.*to_empty"),
+        (lambda: with_bias(torch.nan, is_trained=False), "'bias' contains NaN.*to_empty"),
         (lambda: small_cnn().requires_grad_(False), "no trainable"),
     ],
 )
