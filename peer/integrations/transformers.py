@@ -6,10 +6,11 @@ import logging
 import math
 from collections.abc import Callable
 from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 from transformers import EarlyStoppingCallback, ProgressCallback, TrainerCallback, set_seed
 from transformers.trainer_utils import has_length
 
@@ -20,6 +21,7 @@ from peer.integrations.final_model import FinalModel
 from peer.integrations.options import Options
 from peer.integrations.work import count_work
 from peer.optimizer import Optimizer
+from peer.replica.model_checks import find_outside
 from peer.sampler import derive_seed
 from peer.scheduler import Scheduler, can_follow
 from peer.swarm import Swarm, abort, handle_sigterm, reopen
@@ -100,7 +102,8 @@ def _prepare(trainer: Any, swarm: Swarm, options: Options, changes: Changes) -> 
     total_steps = _count_steps(trainer)
     inner = trainer.create_optimizer()
     scheduler = trainer.create_scheduler(total_steps, inner)
-    opt = options.wrap(swarm, trainer.model, inner, options.eval_fn or _build_validation(trainer, options.eval_batches))
+    model, options = _collect_modules(trainer, inner, options)
+    opt = options.wrap(swarm, model, inner, options.eval_fn or _build_validation(trainer, options.eval_batches))
     changes.set(trainer, "optimizer", opt)
     changes.set(trainer, "_created_lr_scheduler", False)  # Otherwise, `train` would create a new scheduler.
     if can_follow(scheduler):
@@ -130,12 +133,30 @@ def _prepare(trainer: Any, swarm: Swarm, options: Options, changes: Changes) -> 
     changes.set(trainer, "_load_best_model", partial(_report_best_checkpoint, trainer))
     changes.set(trainer, "training_step", _record_steps(trainer, opt, swarm.run.unit, options.work_fn))
     # The default callback must see the last step, so that it evaluates and saves the final model.
-    final = FinalModel(opt, trainer.model, options.buffers)
+    final = FinalModel(opt, model, options.buffers)
     trainer.callback_handler.callbacks.insert(0, callback := _FollowRun(trainer, swarm, opt, final, total_steps))
     changes.callback(trainer.remove_callback, callback)
     changes.set(args, "max_steps", UNLIMITED_STEPS)
     logger.info("training until the run ends; the schedule of %d steps is stretched over the run", total_steps)
     return final
+
+
+def _collect_modules(trainer: Any, optimizer: Any, options: Options) -> tuple[nn.Module, Options]:
+    """Return the module that contains all trained parameters, and the options with its names for the buffers.
+
+    A loss may have parameters of its own, like the ``SoftmaxLoss`` of sentence-transformers. The trainer keeps such a
+    module as an attribute, or in a dict with one entry per dataset.
+    """
+    outside = set(find_outside(trainer.model, optimizer))
+    owners = {}
+    for name, value in vars(trainer).items():
+        candidates = value.values() if isinstance(value, dict) else [value]
+        if found := [each for each in candidates if isinstance(each, nn.Module) and outside & set(each.parameters())]:
+            owners[name] = nn.ModuleList(found)
+    if not owners:
+        return trainer.model, options
+    buffers = {f"model.{pattern}": role for pattern, role in (options.buffers or {}).items()}
+    return nn.ModuleDict({"model": trainer.model, **owners}), replace(options, buffers=buffers)
 
 
 def _report_best_checkpoint(trainer: Any) -> None:

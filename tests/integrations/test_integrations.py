@@ -212,6 +212,30 @@ def test_a_trainer_passes_on_the_roles_of_buffers_and_the_count_of_work(tmp_path
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_per_dataset", [False, True])
+def test_the_parameters_of_a_loss_are_trained_and_resumed_with_the_model(tmp_path: Path, is_per_dataset: bool) -> None:
+    """As in sentence-transformers, the loss contains the model and a head, and the trainer optimizes the loss."""
+    from transformers import TrainerCallback
+
+    def train(folder: Path, swarm: peer.Swarm | None) -> dict[str, Any]:
+        trainer = make_trainer(folder)
+        trainer.model.register_buffer("seen", torch.zeros(1))
+        loss = nn.ModuleDict({"model": trainer.model, "head": nn.Linear(1, 1)})
+        trainer.loss = {"rows": loss} if is_per_dataset else loss
+        trainer.optimizer = torch.optim.AdamW(loss.parameters(), lr=0.01)
+        trainer.compute_loss = lambda model, inputs, **_: loss["head"](model(**inputs).loss[None]).square().sum()
+        trainer.add_callback(callback := TrainerCallback())
+        callback.on_step_begin = lambda *_, **__: loss.zero_grad()
+        if swarm is not None:
+            peer.integrations.connect(trainer, swarm, eval_batches=0, buffers={"seen": "average"})
+        trainer.train()
+        return loss.state_dict()
+
+    train(tmp_path, make_swarm(tmp_path / "home", [], rounds=2))
+    assert_close(train(tmp_path, make_swarm(tmp_path / "home", [])), train(tmp_path / "plain", None))
+
+
+@pytest.mark.slow
 def test_a_connected_trainer_does_not_fill_the_disk(tmp_path: Path) -> None:
     trainer = make_trainer(tmp_path, save_steps=1)
     peer.integrations.connect(trainer, make_swarm(tmp_path / "home", []))
