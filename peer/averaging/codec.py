@@ -102,6 +102,17 @@ class Float32Codec:
         return _upload(_read_floats(reply), device).view(shape)
 
 
+class ValuesCodec(Float32Codec):
+    """Lets each peer send its own values. A float32 difference would lose a value that is far smaller than the other.
+
+    Legs 2 and 3 have the same format, so `norms` and `decode` accept either, and refer to the values of its sender.
+    """
+
+    def reply(self, b: Tensor, encoded: Buffer, seed: bytes) -> bytes:
+        """Return b."""
+        return _write_floats(b)
+
+
 SKETCH_SIZE = 16
 """Number of values per piece from which the standard deviation σ of the difference is estimated."""
 

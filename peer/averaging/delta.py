@@ -17,7 +17,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from peer.averaging.codec import CODECS, ONE_BIT_CODECS, Buffer, Codec, Shape
+from peer.averaging.codec import CODECS, ONE_BIT_CODECS, Buffer, Codec, Shape, ValuesCodec
 from peer.averaging.slices import Piece, partition
 from peer.replica.buffer_roles import is_statistic, norm_of_parameters
 from peer.replica.scratch import Scratch
@@ -79,6 +79,20 @@ class Batch:
         """
         target = self.pieces[index].view(tensor)
         target.add_(row.view_as(target), alpha=factor)
+
+
+class StatisticsBatch(Batch):
+    """Pieces of averaged buffers, for which a delta contains the partner's values instead of a difference.
+
+    A difference is outdated when it is added, so it could make a variance negative. Interpolating between the present
+    values and the partner's preserves every convex constraint, such as a range, a sum, or positive definiteness. If
+    the buffer has not changed during the exchange, both are the same.
+    """
+
+    def add_piece_(self, index: int, tensor: Tensor, row: Tensor, factor: float, scratch: Scratch | None) -> None:
+        """Move a piece toward the partner's values, by the fraction ``abs(factor)`` of the way."""
+        target = self.pieces[index].view(tensor)
+        target.lerp_(row.view_as(target), abs(factor))
 
 
 @dataclass(frozen=True)
@@ -151,11 +165,13 @@ class SlicedModel:
         for index in slices:
             for piece in self._slices[index]:
                 groups[is_statistic(piece.name), piece.size].append(piece)
-        batches = []
+        codec = (ONE_BIT_CODECS if is_one_bit else CODECS)[self._codec]
+        batches: list[Batch] = []
         for (are_statistics, size), pieces in groups.items():
-            codec = (ONE_BIT_CODECS if is_one_bit else CODECS)["none" if are_statistics else self._codec]
             rows = MAX_BATCH // size
-            batches += [Batch(codec, pieces[first : first + rows]) for first in range(0, len(pieces), rows)]
+            for first in range(0, len(pieces), rows):
+                chosen = pieces[first : first + rows]
+                batches.append(StatisticsBatch(ValuesCodec(), chosen) if are_statistics else Batch(codec, chosen))
         return ExchangeLayout(batches)
 
 
@@ -195,30 +211,36 @@ class DeltaSample:
 class Delta:
     """The encoded difference between the encoder's and its partner's weights on some slices.
 
-    With equal work weights, the encoder subtracts half of the delta and its partner adds half of it.
+    With equal work weights, the encoder subtracts half of the delta and its partner adds half of it. Averaged buffers
+    are interpolated instead (see `StatisticsBatch`).
 
     Args:
         layout: The layout of the exchange.
         reply: Leg 3.
         seed: The seed that was passed to the codec.
+        received: Leg 2 if this peer has received it, or None if this peer is the encoder.
 
     Attributes:
-        norms: L2 norm of the delta for each of the `Batch.keys`.
+        norms: L2 norm of the delta for each of the `Batch.keys`. For a buffer, it is that of the partner's values.
         distances: Estimated L2 distance between the two peers on the exchanged slices, for each parameter.
 
     Raises:
-        ProtocolError: If `reply` contains an invalid value.
+        ProtocolError: If a leg contains an invalid value.
     """
 
-    def __init__(self, layout: ExchangeLayout, reply: Buffer, seed: bytes) -> None:
+    def __init__(self, layout: ExchangeLayout, reply: Buffer, seed: bytes, received: Buffer | None = None) -> None:
         self.layout = layout
-        self._reply = reply
+        self._parts: list[tuple[Batch, Buffer]] = list(layout.split(3, reply))
+        if received is not None:
+            for number, (batch, part) in enumerate(layout.split(2, received)):
+                if isinstance(batch, StatisticsBatch):
+                    self._parts[number] = batch, bytes(part)  # A view would keep the whole leg in memory.
         self._seed = seed
         self._sample: DeltaSample | None = None
         self._decoded: dict[int, Tensor] = {}
         self.norms = dict.fromkeys(layout.sizes, 0.0)
         self.distances = dict.fromkeys(layout.parameters, 0.0)
-        for batch, part in layout.split(3, reply):
+        for batch, part in self._parts:
             for key, norm in zip(batch.keys, batch.codec.norms(part, batch.shape), strict=True):
                 self.norms[key] = math.hypot(self.norms[key], norm)
                 if not (batch.is_projected or is_statistic(key)):
@@ -246,7 +268,7 @@ class Delta:
 
     def decode_in_advance(self) -> None:
         """Decode the delta on the CPU, which takes 4 bytes per element, so that `add_` only has to add it."""
-        for number, (batch, part) in enumerate(self.layout.split(3, self._reply)):
+        for number, (batch, part) in enumerate(self._parts):
             self._decoded[number] = batch.codec.decode(part, batch.shape, self._seed, torch.device("cpu"))
 
     def add_(self, factor: float, weights: Tensors, scratch: Scratch | None = None) -> None:
@@ -256,7 +278,7 @@ class Delta:
         decoded on the device is decoded on the CPU and uploaded into `scratch`, and is left out of the sample. Any
         other error ends the call between two batches.
         """
-        for number, (batch, part) in enumerate(self.layout.split(3, self._reply)):
+        for number, (batch, part) in enumerate(self._parts):
             try:
                 rows = self._decode(number, batch, part, weights[batch.pieces[0].name].device)
                 if self._sample is not None:

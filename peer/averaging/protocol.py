@@ -186,7 +186,7 @@ class ExchangeProtocol:
 
     def _add_leg(self, payload: bytes | bytearray) -> None:
         if self.legs == 2:
-            delta = Delta(self.layout, payload, self._seed)
+            delta = Delta(self.layout, payload, self._seed, None if self.is_encoder else self._legs[1])
             if (refusal := self._check_delta(delta)) is not None:
                 raise ProtocolError(refusal.reason, refusal.detail)
             self.delta = delta

@@ -7,12 +7,15 @@ instead. Either way, an exchange reads and writes runs of adjacent memory.
 A *piece* is the part of one tensor that belongs to a slice. The codec sends about 40 bytes of scales for each piece.
 To amortize this overhead, small tensors are split into fewer pieces and appear in fewer slices. A tensor of any other
 shape is treated as a matrix: a vector as one row, and a convolution's kernel as one row per output channel.
+
+The averaged buffers of a module stay in one slice unless they are large, because they may be valid only together: a
+covariance of which only some rows have been averaged is not even symmetric.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise, product
 from typing import NamedTuple
@@ -21,6 +24,7 @@ from cachetools import LRUCache
 from torch import Tensor
 
 from peer.averaging.partners import MAX_PARTNERS, Random
+from peer.replica.buffer_roles import is_statistic
 
 MAX_SLICES = 16
 """Number of slices. A model has fewer slices only if it has fewer pieces."""
@@ -68,12 +72,28 @@ def partition(shapes: Mapping[str, Sequence[int]]) -> list[list[Piece]]:
     """
     slices: list[list[Piece]] = [[] for _ in range(MAX_SLICES)]
     loads = [0] * MAX_SLICES
-    for name in sorted(shapes, key=lambda name: (-math.prod(shapes[name]), name)):
+    for parts in sorted(_find_parts(shapes), key=lambda parts: (-sum(map(_size_of, parts)), parts[0][0].name)):
         smallest_first = sorted(range(MAX_SLICES), key=loads.__getitem__)
-        for index, part in zip(smallest_first, _split(name, *matrix_shape(shapes[name])), strict=False):
-            slices[index] += _limit_size(part)
-            loads[index] += part.size
+        for index, part in zip(smallest_first, parts, strict=False):
+            slices[index] += part
+            loads[index] += _size_of(part)
     return [pieces for pieces in slices if pieces]
+
+
+def _find_parts(shapes: Mapping[str, Sequence[int]]) -> Iterator[list[list[Piece]]]:
+    """Yield the parts of each tensor, which go to different slices. The small buffers of a module are a single part."""
+    modules: dict[str, list[Piece]] = defaultdict(list)
+    for name in sorted(name for name in shapes if math.prod(shapes[name])):
+        rows, columns = matrix_shape(shapes[name])
+        if is_statistic(name) and rows * columns <= MAX_PIECE:
+            modules[name.rpartition(".")[0]].append(Piece(name, range(rows), range(columns)))
+        else:
+            yield [list(_limit_size(part)) for part in _split(name, rows, columns)]
+    yield from ([pieces] for pieces in modules.values())
+
+
+def _size_of(pieces: Sequence[Piece]) -> int:
+    return sum(piece.size for piece in pieces)
 
 
 def _split(name: str, rows: int, columns: int) -> list[Piece]:
@@ -81,8 +101,6 @@ def _split(name: str, rows: int, columns: int) -> list[Piece]:
     count = 1
     while count < MAX_SLICES and 2 * count * MIN_PIECE <= rows * columns:
         count *= 2
-    if not rows * columns:
-        return []
     if rows < count or (rows > MAX_ASPECT_RATIO * columns and columns >= count):
         edges = [columns * number // count for number in range(count + 1)]
         return [Piece(name, range(rows), range(start, stop)) for start, stop in pairwise(edges)]

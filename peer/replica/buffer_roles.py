@@ -33,7 +33,8 @@ _BATCH_COUNTER = "num_batches_tracked"
 def is_statistic(name: str) -> bool:
     """Return whether a tensor is a running statistic, or another buffer that is averaged like one.
 
-    These tensors have no gradients, so they get no outer momentum. They are also never compressed.
+    These tensors have no gradients, so they get no outer momentum. They are never compressed, and exchanges interpolate
+    them (see `peer.averaging.delta.StatisticsBatch`).
     """
     return name.endswith((*_RUNNING_STATISTICS, "@average"))
 

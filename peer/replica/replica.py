@@ -495,14 +495,7 @@ class Replica:
     def add_delta(self, delta: WeightDelta, factor: float) -> None:
         """Add `delta`, scaled by `factor`, to the weights."""
         self._is_fingerprint_current = False
-        weights = self.state.weights
-        floors = [(each, each / 4) for name, each in weights.items() if name.endswith("running_var")]
-        try:
-            delta.add_(factor, weights, scratch=self._scratch)
-        finally:
-            # A delayed or lossily compressed delta could make a running variance negative.
-            for variance, floor in floors:
-                variance.clamp_(min=floor)
+        delta.add_(factor, self.state.weights, scratch=self._scratch)
 
     def _local_update(self, weight: Tensor) -> Tensor:
         return weight.detach() - self.state.anchor[self._names[weight]].to(weight.device)

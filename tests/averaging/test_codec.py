@@ -138,6 +138,35 @@ def test_running_statistics_are_averaged_exactly() -> None:
         torch.testing.assert_close(side["norm.running_var"], 2 * variances, rtol=1e-6, atol=0)
 
 
+@pytest.mark.parametrize("is_swapped", [False, True])
+def test_a_late_delta_leaves_a_buffer_between_its_present_value_and_the_partners(is_swapped: bool) -> None:
+    def draw(seed: int) -> Tensors:
+        return {"scale@average": (8 * normal(256, seed=seed)).exp(), "prior@average": normal(9, seed=seed).softmax(0)}
+
+    a, b = draw(0), draw(1)
+    pair = Pair(a, b, is_swapped=is_swapped).run()
+    a.update(draw(2))  # Both peers have trained since the exchange read their buffers.
+    b.update(draw(3))
+    pair.apply()
+    for side, present, partner in ((a, draw(2), draw(1)), (b, draw(3), draw(0))):
+        mean = {name: (present[name] + partner[name]) / 2 for name in side}
+        torch.testing.assert_close(side, mean, rtol=1e-6, atol=0)
+
+
+def test_any_slice_leaves_the_buffers_of_a_module_consistent() -> None:
+    def measure(seed: int) -> Tensors:
+        samples = 0.1 * normal(200, 96, seed=seed) + 3 * normal(96, seed=seed + 10)
+        return {"obs.mean@average": samples.mean(0), "obs.products@average": samples.T @ samples / 200}
+
+    shapes = {"w": (256, 256), "obs.mean@average": (96,), "obs.products@average": (96, 96)}
+    model = SlicedModel(shapes, "modulo")
+    for index in range(model.count):
+        a, b = ({"w": normal(256, 256, seed=seed), **measure(seed)} for seed in (0, 1))
+        Pair(a, b, slices=[index]).run().apply()
+        covariance = a["obs.products@average"] - a["obs.mean@average"].outer(a["obs.mean@average"])
+        assert torch.linalg.eigvalsh(covariance).min() > 0
+
+
 @pytest.mark.parametrize("codec", CODECS)
 def test_the_stated_norms_are_those_of_the_decoded_delta(codec: str) -> None:
     a, b = ({"w": normal(128, 96, seed=seed), "bias": 0.1 * normal(9, seed=seed)} for seed in (1, 2))

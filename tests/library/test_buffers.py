@@ -199,6 +199,27 @@ async def test_two_peers_end_with_one_codebook_only_if_it_is_averaged(
         assert error < 0.1 if roles else error > 0.4
 
 
+@pytest.mark.virtual
+async def test_a_buffer_that_jumps_stays_in_the_range_of_the_peers_values(tmp_path: Path) -> None:
+    seen = []
+
+    def jump(model: nn.Module, seed: int) -> Tensor:
+        scale = model.get_buffer("scale")
+        seen.append(scale.clone())
+        scale.copy_(torch.where(torch.rand(8, generator=torch.Generator().manual_seed(seed)) < 0.5, 1e-6, 1e3))
+        return batch_loss(model, seed)
+
+    swarm = MemorySwarm(tmp_path, replace(RUN, peers=2))
+    for script in (Script(swarm, "ann"), Script(swarm, "ben")):
+        script.model.register_buffer("scale", torch.ones(8))
+        script.loss_of = jump
+        script.options = {"buffers": {"scale": "average"}}
+    assert await swarm.end() == {"ann": True, "ben": True}
+    values = torch.cat(seen)
+    assert ((values > 100) & (values < 900)).any()  # Some have been averaged.
+    assert ((values >= 1e-6) & (values <= 1e3)).all()
+
+
 @pytest.mark.slow
 @pytest.mark.virtual
 async def test_each_peer_ends_with_the_local_statistics_of_its_own_data(tmp_path: Path) -> None:
