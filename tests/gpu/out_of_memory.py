@@ -220,8 +220,7 @@ def test_a_delta_is_applied_completely_or_not_at_all(codec: str, offloaded: bool
         return peer, apply
 
     found = outcomes(prepare)
-    # Only the lower bounds of the running variances are allocated in advance.
-    assert found.count("before") == 2
+    assert "before" not in found
     assert found.count("after") > 4
 
 
