@@ -201,7 +201,7 @@ def present_weights(peer: SwarmPeer, weights_for: Callable[[str], Tensors]) -> N
         shown.set(cache(partial(weights_for, stream.peer_id)))
         await answer_offer(stream, offer)
 
-    def read_false(function: Callable[[Tensors], Tensor]) -> Tensor:
+    def read_false(function: Callable[[Tensors], Tensor], has_buffers: bool = False) -> Tensor:
         return function(shown.get(lambda: peer.replica.state.weights)())
 
     averager.offer = offer_false  # type: ignore[method-assign]

@@ -36,7 +36,7 @@ class ShardSampler(torch.utils.data.Sampler[int]):
     def __iter__(self) -> Iterator[int]:
         rank, _ = find_rank()
         generator = torch.Generator().manual_seed(derive_seed(self._opt, self._seed) + rank)
-        return iter(torch.randperm(len(self._dataset), generator=generator).tolist())
+        return iter(torch.randperm(len(self._dataset), generator=generator, device="cpu").tolist())
 
     def __len__(self) -> int:
         return len(self._dataset)

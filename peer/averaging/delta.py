@@ -41,6 +41,7 @@ class Batch:
     pieces: Sequence[Piece]
 
     is_projected: ClassVar[bool] = False
+    has_buffers: ClassVar[bool] = False
 
     @cached_property
     def shape(self) -> Shape:
@@ -88,6 +89,8 @@ class StatisticsBatch(Batch):
     values and the partner's preserves every convex constraint, such as a range, a sum, or positive definiteness. If
     the buffer has not changed during the exchange, both are the same.
     """
+
+    has_buffers: ClassVar[bool] = True
 
     def add_piece_(self, index: int, tensor: Tensor, row: Tensor, factor: float, scratch: Scratch | None) -> None:
         """Move a piece toward the partner's values, by the fraction ``abs(factor)`` of the way."""
@@ -233,7 +236,7 @@ class Delta:
         self._parts: list[tuple[Batch, Buffer]] = list(layout.split(3, reply))
         if received is not None:
             for number, (batch, part) in enumerate(layout.split(2, received)):
-                if isinstance(batch, StatisticsBatch):
+                if batch.has_buffers:
                     self._parts[number] = batch, bytes(part)  # A view would keep the whole leg in memory.
         self._seed = seed
         self._sample: DeltaSample | None = None

@@ -118,7 +118,7 @@ class ExchangeDriver:
     def _compute(self) -> None:
         began_s = runtime.current().thread_time()
         with self._view.computing():
-            self._protocol.compute(lambda batch: self._view.read(batch.gather))
+            self._protocol.compute(lambda batch: self._view.read(batch.gather, batch.has_buffers))
         self.cpu_s += runtime.current().thread_time() - began_s
 
     async def _await_progress(self) -> None:

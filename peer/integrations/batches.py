@@ -30,7 +30,7 @@ class BatchValidation:
         tensors = {str(index): each for index, each in enumerate(find_tensors(self.batches))}
         if tensors:
             if (ranks := find_rank()[1]) > 1:  # The loss of a job also covers the batches of its other ranks.
-                tensors["ranks"] = torch.tensor(ranks)
+                tensors["ranks"] = torch.tensor(ranks, device="cpu")
             self.dataset = hash_tensors(tensors)[:16]
 
     def __call__(self) -> Iterator[Tensor | float]:

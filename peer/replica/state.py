@@ -247,9 +247,9 @@ def offloaded_copy(tensor: Tensor) -> Tensor:
     of WSL2 can be as low as 0.5 GB.
     """
     try:
-        copy = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=torch.cuda.is_available())
+        copy = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=torch.cuda.is_available())
     except RuntimeError:
-        copy = torch.empty(tensor.shape, dtype=tensor.dtype)
+        copy = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
     return copy.copy_(tensor)
 
 

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 import torch
 
 from peer.system import runtime
+from peer.system.graph_capture import ignoring_other_captures
 
 
 class SideStream:
@@ -27,6 +28,9 @@ class SideStream:
     CUDA events, so it does not block the host. Calling `record_stream` is unnecessary because the weights outlive every
     read, and temporary tensors are used and freed only on the side stream. Both `reading` and `updating` must be called
     with `WeightsLock` held.
+
+    Buffers are different, because a forward pass may write or replace them at any time. They are therefore read on the
+    training stream, after everything that has been queued there.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -34,21 +38,35 @@ class SideStream:
         if device.type == "cuda":
             self.stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
             self._read = self.stream.record_event()
+            self._training = torch.cuda.current_stream(device)
             # Record an event so that the first read waits until the weights have been initialized.
-            self._update = torch.cuda.current_stream(device).record_event()
+            self._update = self._training.record_event()
 
     @contextmanager
-    def reading(self) -> Iterator[None]:
-        """Run the enclosed operations on the side stream, between two updates."""
+    def computing(self) -> Iterator[None]:
+        """Run the enclosed operations on the side stream, without affecting other devices or the script's thread."""
         if self.stream is None:
             yield
             return
-        self.stream.wait_event(self._update)
-        try:
-            with torch.cuda.stream(self.stream):
-                yield
-        finally:
-            self._read = self.stream.record_event()
+        # A new thread's current device is the first GPU, on which restoring the stream would create a context.
+        with ignoring_other_captures(), torch.cuda.device(self.stream.device), torch.cuda.stream(self.stream):
+            yield
+
+    @contextmanager
+    def reading(self, has_buffers: bool) -> Iterator[None]:
+        """Run the enclosed operations between two updates. Their results may be used on the side stream."""
+        if self.stream is None:
+            yield
+            return
+        with self.computing():
+            self.stream.wait_event(self._update)
+            try:
+                with torch.cuda.stream(self._training if has_buffers else None):
+                    yield
+            finally:
+                if has_buffers:
+                    self.stream.wait_event(self._training.record_event())
+                self._read = self.stream.record_event()
 
     @contextmanager
     def updating(self) -> Iterator[None]:
@@ -56,7 +74,7 @@ class SideStream:
         if self.stream is None:
             yield
             return
-        training = torch.cuda.current_stream(self.stream.device)
+        self._training = training = torch.cuda.current_stream(self.stream.device)
         training.wait_event(self._read)
         try:
             yield
@@ -104,8 +122,12 @@ class WeightsLock:
                 self._lock.notify_all()
 
     @contextmanager
-    def for_read(self) -> Iterator[None]:
-        """Hold the lock while reading the weights or modifying state that training reads only between steps."""
+    def for_read(self, has_buffers: bool = False) -> Iterator[None]:
+        """Hold the lock while reading the weights or modifying state that training reads only between steps.
+
+        Args:
+            has_buffers: Whether any of the tensors that are read is a buffer (see `SideStream`).
+        """
         # The thread that already holds the lock must not wait. Either the training thread is waiting for this thread,
         # or this is the training thread and it has already queued its update.
         if self._holder == self._runtime.thread_id():
@@ -113,7 +135,7 @@ class WeightsLock:
             return
         with self._lock:
             self._lock.wait_for(lambda: self._wanted <= 0)
-            with self._holding(), self.side.reading():
+            with self._holding(), self.side.reading(has_buffers):
                 yield
 
     def take_waited_s(self) -> float:

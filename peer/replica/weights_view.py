@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from peer.errors import ProtocolError
-from peer.replica.buffer_roles import norm_of_parameters
+from peer.replica.buffer_roles import is_statistic, norm_of_parameters
 from peer.replica.checksum import Checksum
 from peer.replica.state import State, Tensors, is_out_of_memory
 from peer.replica.weights_lock import WeightsLock
@@ -47,7 +47,7 @@ class WeightsView:
                 without penalizing either peer.
         """
         try:
-            with torch.cuda.stream(self._lock.side.stream):
+            with self._lock.side.computing():
                 yield
         except (RuntimeError, MemoryError) as error:
             if not is_out_of_memory(error):
@@ -57,13 +57,14 @@ class WeightsView:
         if self._lock.is_withheld():  # The script may have written the weights while they were being read.
             raise ProtocolError("busy", "this peer's script has written to the weights, and has not taken a step yet")
 
-    def read(self, function: Callable[[Tensors], Tensor]) -> Tensor:
+    def read(self, function: Callable[[Tensors], Tensor], has_buffers: bool = False) -> Tensor:
         """Apply `function` to the weights. The result may be used only inside `computing`.
 
         `function` runs under the weights lock and should take at most a few milliseconds. It must not synchronize with
         the GPU. It must also not return a view of a weight, because the weight may change afterward.
+        `has_buffers` says whether it reads an averaged buffer.
         """
-        with self._lock.for_read():
+        with self._lock.for_read(has_buffers):
             return function(self._state.weights)
 
     def norm(self, recompute: bool = False) -> float:
@@ -75,8 +76,8 @@ class WeightsView:
         key = (self._state.round, self._state.step.bit_length())
         if recompute or self._norm_key != key or not math.isfinite(self._norm):
             with self.computing():
-                norms = [self.read(partial(_norm_of, name)) for name in self._state.weights]
-                sums = [self.read(partial(_sum_bits, name)) for name in self._state.weights]
+                norms = [self.read(partial(_norm_of, name), is_statistic(name)) for name in self._state.weights]
+                sums = [self.read(partial(_sum_bits, name), is_statistic(name)) for name in self._state.weights]
                 values = torch.stack(norms).tolist()
                 self.checksum = Checksum(sum(torch.stack(sums).tolist()), key[0])
             self._norm = norm_of_parameters(dict(zip(self._state.weights, values, strict=True)))

@@ -117,6 +117,10 @@ class BlockLayout:
         """The length of the decoded state."""
         return sum(len(self._offsets[key]) * prod(shape) for key, shape in self.shapes.items())
 
+    def has_buffers(self, index: int) -> bool:
+        """Return whether a block contains a part of a buffer, averaged or not."""
+        return any(each.key.startswith("buffers/") or is_statistic(each.key) for each in self.blocks[index])
+
     def read(self, state: State, index: int, non_blocking: bool = False) -> BlockValues:
         """Copy the values of a block to the CPU. Contiguous float32 tensors need no memory on their device.
 

@@ -263,10 +263,11 @@ class StateServer:
         if state is not self._replica.state:
             return layout.read(state, index)
         stream = self._replica.lock.side.stream
-        with self._view.computing(), self._replica.lock.for_read():
-            values = layout.read(state, index, non_blocking=stream is not None)
-        if stream is not None:
-            stream.synchronize()
+        with self._view.computing():
+            with self._replica.lock.for_read(layout.has_buffers(index)):
+                values = layout.read(state, index, non_blocking=stream is not None)
+            if stream is not None:
+                stream.synchronize()
         return values
 
     # ------------------------------------------------------------------ the snapshot

@@ -424,7 +424,7 @@ async def test_local_non_finite_weights_are_not_blamed_on_the_partner(tmp_path: 
 def run_out_of_memory(peer: ExchangePeer) -> None:
     """Make a peer abort every exchange that it has accepted, with the reason "busy"."""
 
-    def read(function: object) -> torch.Tensor:
+    def read(function: object, has_buffers: bool = False) -> torch.Tensor:
         raise torch.OutOfMemoryError("CUDA out of memory")
 
     peer.averager.view.norm = lambda recompute=False: 1e3  # type: ignore[method-assign]
@@ -469,7 +469,7 @@ async def test_partners_learn_to_wait_for_a_peer_whose_machine_is_busy(tmp_path:
         read = ben.averager.view.read
         ben.averager.view.norm()
 
-        def read_late(function: Any) -> torch.Tensor:
+        def read_late(function: Any, has_buffers: bool = False) -> torch.Tensor:
             runtime.sleep(12)  # It waits for a core, which takes no CPU time.
             return read(function)
 

@@ -29,11 +29,17 @@ from peer.lm.training.evaluation import HeldOutComparison
 from peer.lm.training.gradient_accumulation import GradientAccumulator
 from peer.lm.training.placement import Placement
 from peer.lm.training.trainer import Trainer
+from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.optimizer import Optimizer
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.outer_step import outer_step
 from peer.replica.state import State, Tensors, all_finite, shapes_of, size_of
+from peer.replica.weights_lock import WeightsLock
 from peer.replica.weights_view import WeightsView
-from peer.run.definition import ExchangeConfig
+from peer.run.definition import ExchangeConfig, Run
+from peer.sampler import ShardSampler
+from peer.statesync.blocks import BlockLayout
+from peer.swarm import Swarm
 from peer.system.home import Home
 from tests.lm.local_training import LocalPeer, assert_equal, sequences, tiny
 from tests.simulation.simulate_command import write_grid
@@ -159,6 +165,50 @@ def test_the_codec_runs_on_the_device_and_a_delta_does_not_block_the_host(codec:
     assert_equal(flat(behind.state.anchor), anchor)
     behind.train()
     assert not COUNTS["race"]
+
+
+def open_swarm(home: Path) -> Swarm:
+    return Swarm(Run("twin", rounds=4, inner_steps=2), home, network=MemoryNetwork(MemoryHub(), "ann"))
+
+
+def test_buffers_that_a_forward_pass_replaces_are_read_only_after_they_have_been_computed(tmp_path: Path) -> None:
+    model: Any = torch.nn.Linear(2, 2, device="twin")
+    for name in ("queue", "scale"):
+        model.register_buffer(name, torch.ones(2, device="twin"))
+    with open_swarm(tmp_path) as swarm:
+        Optimizer(swarm, model, torch.optim.SGD(model.parameters()), buffers={"queue": "local", "scale": "average"})
+        parts = swarm.node.components
+        assert parts is not None
+        state = parts.replica.state
+        COUNTS.clear()
+        model.queue = model.queue + 1
+        (*_, (queue,)) = parts.state_server._read(BlockLayout.of(state, is_exact=True), state, 0)
+        model.scale.data = model.scale + 1
+        parts.averager.view.norm(recompute=True)
+        assert queue.tolist() == [2, 2] and not COUNTS["race"]
+
+
+def test_an_exchange_on_the_second_card_creates_no_context_on_the_first() -> None:
+    CARD.count = 2
+    weight = torch.ones(4, device="twin:1")
+    view = WeightsView(State({"w": weight}), WeightsLock(weight.device))
+    COUNTS.clear()
+    assert view.norm() == 2
+    assert set(COUNTS["context"]) == {"1"}
+
+
+def test_a_default_device_moves_nothing_that_belongs_on_the_cpu(tmp_path: Path) -> None:
+    for steps in (3, 8):  # with a restart
+        with torch.device("twin"), open_swarm(tmp_path) as swarm:
+            model = torch.nn.Linear(32, 32)
+            opt = Optimizer(swarm, model, torch.optim.AdamW(model.parameters()), offload=True)
+            assert sorted(ShardSampler(opt, range(4))) == [0, 1, 2, 3]
+            while opt.progress.total_steps < steps:
+                model(torch.ones(32)).sum().backward()
+                opt.step()
+            assert swarm.node.components is not None
+            assert all(each.is_cpu for each in swarm.node.components.replica.state.anchor.values())
+    assert swarm.is_one_model
 
 
 def test_an_outer_step_does_not_block_the_host() -> None:

@@ -170,7 +170,7 @@ def send_nan(script: Learner, initial: Tensor) -> None:
     view = script.node.averager.view
     read = view.read
     view.norm = lambda recompute=False: float(initial.norm())  # type: ignore[method-assign]
-    view.read = lambda function: read(function) * torch.nan  # type: ignore[method-assign]
+    view.read = lambda function, has_buffers=False: read(function) * torch.nan  # type: ignore[method-assign]
 
 
 def hold_garbage(script: Learner, initial: Tensor) -> None:

@@ -148,6 +148,7 @@ def test_reads_on_a_gpu_are_ordered_with_updates_and_overlap_all_other_training(
     monkeypatch.setattr(torch.cuda, "Stream", RecordedStream)
     monkeypatch.setattr(torch.cuda, "current_stream", lambda device: RecordedStream.current)
     monkeypatch.setattr(torch.cuda, "stream", switch)
+    monkeypatch.setattr(torch.cuda, "device", nullcontext)
     lock, draw = WeightsLock(torch.device("cuda")), random.Random(seed)
     work: list[tuple[str, set[int]]] = []
 

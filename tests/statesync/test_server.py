@@ -91,7 +91,7 @@ async def test_the_weights_lock_is_held_for_one_block_at_a_time(tmp_path: Path, 
     for_read, copied = ann.replica.lock.for_read, list[int]()
 
     @contextmanager
-    def profiled_read() -> Iterator[None]:
+    def profiled_read(has_buffers: bool = False) -> Iterator[None]:
         with for_read(), torch.autograd.profiler.profile(record_shapes=True) as profile:
             yield
         copies = [event for event in profile.function_events if event.name == "aten::copy_"]

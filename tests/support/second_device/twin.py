@@ -3,8 +3,8 @@
 
 It raises on operations that mix devices, on CPU generators and on .numpy(). `COUNTS` records, per calling line: "sync"
 (the host would block), "op", "up" and "down" (bytes copied), and "race" (unsynchronized access from two streams, at
-least one of which writes). Tensors take memory from the cards of `CARD`, a `machines.Machine` that is shared with the
-other processes of a test.
+least one of which writes). "context" has the cards on which selecting a stream needs a context. Tensors take memory
+from the cards of `CARD`, a `machines.Machine` that is shared with the other processes of a test.
 
 It cannot be uninstalled, so tests use it in subprocesses: `sitecustomize.py` installs it whenever this folder is on
 PYTHONPATH. Subprocesses append to the file TWIN_LOG their races, "spilled" if the card overflows, and "computed" at
@@ -135,7 +135,19 @@ def current_stream(device=None):
 
 
 @contextmanager
+def device(chosen):
+    before = getattr(_thread, "device", 0)
+    _thread.device = _index(chosen)
+    try:
+        yield
+    finally:
+        _thread.device = before
+
+
+@contextmanager
 def stream(chosen):
+    if chosen:  # At the end, torch.cuda.stream restores the stream of the thread's current device.
+        COUNTS["context"][str(getattr(_thread, "device", 0))] += 1
     before = getattr(_thread, "stream", None)
     _thread.stream = chosen or before
     try:
@@ -462,6 +474,7 @@ class _Module(backend_registration._DummyBackendModule):
 
     Stream, Event, OutOfMemoryError = Stream, Event, torch.OutOfMemoryError
     stream, current_stream = staticmethod(stream), staticmethod(current_stream)
+    device = staticmethod(device)
     get_amp_supported_dtype = staticmethod(lambda: [torch.float16, torch.bfloat16])
     get_device_capability = staticmethod(lambda device=None: CARD.capability)
     get_device_name = staticmethod(lambda device=None: CARD.name)
