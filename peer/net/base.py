@@ -86,6 +86,8 @@ class BootstrapFailure:
     @property
     def detail(self) -> str:
         """A description of the problem and its remedy."""
+        if self.obstacle is Obstacle.LARGE_PACKETS:
+            return f"bootstrap node {self.address} {self.obstacle.value}"
         if not self.has_other_key:
             return f"bootstrap node {self.address} {self.obstacle.value}; if this persists, ask for a new join link."
         return (
@@ -111,9 +113,10 @@ class StaleLink:
 
 def describe_isolation(network: Network) -> str:
     """Return the addresses that an isolated peer has tried, and what has to change."""
-    if impostors := [each.detail for each in network.bootstrap_failures if each.has_other_key]:
-        return " ".join(impostors)
-    return f"{describe_attempts({each.address: each.obstacle for each in network.bootstrap_failures})}."
+    failures = network.bootstrap_failures
+    if answering := [each.detail for each in failures if each.obstacle in (Obstacle.OTHER_KEY, Obstacle.LARGE_PACKETS)]:
+        return " ".join(answering)
+    return f"{describe_attempts({each.address: each.obstacle for each in failures})}."
 
 
 def describe_overload(network: Network) -> str:

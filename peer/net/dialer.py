@@ -31,7 +31,7 @@ from peer.net.base import cancel_tasks
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.limits import REMEMBERED_PEERS
 from peer.net.obstacles import DialError, Obstacle
-from peer.net.pipes import LoopbackPorts, Pipe, TcpPipe, open_socket, open_streams
+from peer.net.pipes import LoopbackPorts, Pipe, TcpPipe, answers_small_packets, open_socket, open_streams
 from peer.net.relay import TICKET_KEY, RelayConnection
 
 HEAD_START_S = 1.0
@@ -45,6 +45,9 @@ BLOCKED_S = 600.0
 
 During this time, detours are tried without delay, and connections through a gateway are reused.
 """
+
+STALL_S = 3.0
+"""Time after which an attempt to connect to a bootstrap node is examined for the loss of large packets, in seconds."""
 
 FORWARD_TIMEOUT_S = 5.0
 MAX_GATEWAYS = 2
@@ -204,9 +207,12 @@ class Dialer:
         self, address: str, secure: Handshake, shares_port: bool, source: Zone | None
     ) -> Connection:
         attempts: list[asyncio.Task[Connection]] = []
+        probes: list[asyncio.Task[None]] = []
         found: Connection | None = None
         try:
             hosts = await self._find_hosts(address, source)
+            if address in self.list_bootstraps():
+                probes.append(asyncio.create_task(self._examine_stall(address, hosts)))
             dial = partial(self._connect_to_host, address, secure=secure, shares_port=shares_port)
             attempts = [asyncio.create_task(dial(each)) for each in (hosts[:1] if shares_port else hosts)]
             if (found := await _first_connection(attempts, math.inf)) is None:
@@ -216,9 +222,21 @@ class Dialer:
                 self.obstacles[address] = error.obstacle
             raise DialError(location_of(address), error.obstacle) from error
         finally:
+            for probe in probes:
+                probe.cancel()  # It must not overwrite the obstacle while the attempts are being discarded.
             await _discard(attempts, found)
+            await cancel_tasks(probes)
         self.obstacles.pop(address, None)
         return found
+
+    async def _examine_stall(self, address: str, hosts: Sequence[str]) -> None:
+        """Record whether a node that has not completed the handshake after `STALL_S` answers small packets."""
+        await asyncio.sleep(STALL_S)
+        *_, port = parse_peer(address)
+        if any(await asyncio.gather(*(answers_small_packets(each, port, STALL_S) for each in hosts))):
+            self.obstacles[address] = Obstacle.LARGE_PACKETS
+        elif self.obstacles.get(address) is Obstacle.LARGE_PACKETS:
+            del self.obstacles[address]
 
     async def _find_hosts(self, address: str, source: Zone | None) -> list[str]:
         """Return the IP addresses at which an address may be dialed, at most one per IP version."""

@@ -11,6 +11,10 @@ class Obstacle(Enum):
     """The reason why a connection attempt failed. Each value completes a sentence that begins with the address."""
 
     SILENCE = "does not answer, so either it is offline, or a firewall on one of the two sides drops the connection"
+    LARGE_PACKETS = (
+        "answers small packets, but its TLS handshake stalls, so the path probably drops large packets, as with a VPN "
+        "under WSL2. Lower this machine's MTU, for example with: sudo ip link set dev eth0 mtu 1280"
+    )
     NO_ROUTE = "cannot be reached from this side, because this machine's network has no route to it"
     UNKNOWN_NAME = "cannot be reached, because this machine cannot resolve that name"
     REFUSED = (

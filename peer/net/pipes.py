@@ -157,6 +157,22 @@ async def open_streams(connected: socket.socket) -> tuple[asyncio.StreamReader, 
         raise
 
 
+async def answers_small_packets(host: str, port: int, timeout_s: float) -> bool:
+    """Return whether a TLS server rejects a few bytes that are no handshake.
+
+    An accepted connection alone shows too little, because the kernel also accepts them for a suspended process.
+    """
+    loop = asyncio.get_running_loop()
+    with suppress(OSError, DialError), shared_socket(host) as own:
+        await connect(own, host, port, timeout_s)
+        with suppress(ConnectionResetError):
+            async with asyncio.timeout(timeout_s):
+                await loop.sock_sendall(own, bytes(16))
+                await loop.sock_recv(own, 1)
+        return True
+    return False
+
+
 class LoopbackPorts:
     """Lets gRPC, which can only dial addresses, connect through pipes."""
 

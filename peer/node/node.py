@@ -195,8 +195,7 @@ class Node:
         if self.members.is_auxiliary(self.members.peer_id) and not replica.is_auxiliary:
             raise ConfigError("this link appoints an auxiliary peer, which does not train; run: peer auxiliary LINK")
         with activity("joining the swarm"):
-            if checkpoint_list.newest(self.home.path) is None:
-                await self._reach_bootstrap()
+            await self._reach_bootstrap()
             await self._observe_start()
             is_resumed = await self._parts.replacer.resume(self.config.checkpoint)
             self._parts.absence.restore()
@@ -364,9 +363,12 @@ class Node:
                 await self.members.refresh_amendment()
 
     async def _reach_bootstrap(self) -> None:
+        """Warn if no bootstrap node answers, and wait for one unless this peer can resume from a checkpoint."""
         network = self.members.network
-        if network.is_isolated:
-            logger.warning(describe_isolation(network))
+        if not network.is_isolated:
+            return
+        logger.warning(describe_isolation(network))
+        if checkpoint_list.newest(self.home.path) is None:
             logger.info("No bootstrap node is reachable; retrying for %.0f s", BOOTSTRAP_TIMEOUT_S)
             await self._changed.wait_for(lambda: not network.is_isolated, BOOTSTRAP_TIMEOUT_S)
 

@@ -247,6 +247,20 @@ def restrict_outbound(host: Node, address: str, port: int) -> None:
     host.run("nft -f -", stdin=rules)
 
 
+def drop_large_packets(host: Node, max_bytes: int) -> None:
+    """Silently drop a host's larger packets in both directions, like a tunnel that sends no ICMP errors."""
+    rules = f"""
+        table netdev tunnel {{
+            chain ingress {{ type filter hook ingress device {WAN} priority 0; ip length > {max_bytes} drop; }}
+        }}
+        table ip tunnel {{
+            chain output {{ type filter hook output priority 0; oifname {WAN} ip length > {max_bytes} drop; }}
+        }}
+    """
+    host.run(f"ip link set {WAN} gso_max_segs 1")
+    host.run("nft -f -", stdin=rules)
+
+
 def map_port(host: Node, outer: int, inner: int) -> None:
     """Forward a port of a host's router to another port of the host, as providers of pods do."""
     assert host.router is not None
