@@ -22,6 +22,7 @@ import base58
 
 from peer.errors import ConfigError
 from peer.net.addresses import Multiaddr, parse_bootstrap, parse_multiaddr
+from peer.net.version import Version
 from peer.net.version_skew import describe_unknown_format
 
 if TYPE_CHECKING:
@@ -96,8 +97,8 @@ class JoinLink:
             ) from None
         if data and 0 < data[0] < _VERSION:
             raise ConfigError(
-                "the join link comes from an older version of peerloom; ask the organizer to upgrade and to share a "
-                "new link, or install the organizer's version"
+                f"the join link comes from an older version of peerloom (0.7 or earlier), but this machine has "
+                f"{Version()}; ask the organizer to upgrade and to share a new link, or install the organizer's version"
             )
         if data[:1] != bytes([_VERSION]):
             raise ConfigError(describe_unknown_format("the join link"))

@@ -14,6 +14,7 @@ from transformers import AutoModelForCausalLM
 from peer.cli.export import command as export
 from peer.errors import ConfigError
 from peer.net.join_link import JoinLink
+from peer.net.version import Version
 
 HOME = Path(__file__).with_name("home-0.7.0")
 LINK = (
@@ -33,5 +34,5 @@ def test_the_model_of_an_old_home_is_exported(tmp_path: Path) -> None:
 
 
 def test_the_holder_of_an_old_link_is_told_to_get_a_new_one() -> None:
-    with pytest.raises(ConfigError, match=r"older version.*new link"):
+    with pytest.raises(ConfigError, match=rf"older version.*{Version().release}.*new link"):
         JoinLink.parse(LINK)
