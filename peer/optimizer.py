@@ -138,7 +138,8 @@ class Optimizer(torch.optim.Optimizer):
         if isinstance(optimizer, LoRDO):
             optimizer.update_interval = None  # Its bases now follow the local update of each round.
         components = swarm.node.components if is_leader else None
-        self._overwrites = OverwriteGuard(_find_wrapped(self._weights, optimizer), components and components.replica)
+        replica = components.replica if components else None
+        self._overwrites = OverwriteGuard(_find_wrapped(self._weights, optimizer), replica)
         self._notice_end()
         if is_leader:
             _warn_of_other_optimizers(self._weights, optimizer, swarm.run.outer)

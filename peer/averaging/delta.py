@@ -235,9 +235,9 @@ class Delta:
         self.layout = layout
         self._parts: list[tuple[Batch, Buffer]] = list(layout.split(3, reply))
         if received is not None:
-            for number, (batch, part) in enumerate(layout.split(2, received)):
+            for number, (batch, values) in enumerate(layout.split(2, received)):
                 if batch.has_buffers:
-                    self._parts[number] = batch, bytes(part)  # A view would keep the whole leg in memory.
+                    self._parts[number] = batch, bytes(values)  # A view would keep the whole leg in memory.
         self._seed = seed
         self._sample: DeltaSample | None = None
         self._decoded: dict[int, Tensor] = {}

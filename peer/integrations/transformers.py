@@ -21,7 +21,6 @@ from peer.integrations.final_model import FinalModel
 from peer.integrations.options import Options
 from peer.integrations.work import count_work
 from peer.optimizer import Optimizer
-from peer.replica.model_checks import find_outside
 from peer.sampler import derive_seed
 from peer.scheduler import Scheduler, can_follow
 from peer.swarm import Swarm, abort, handle_sigterm, reopen
@@ -147,7 +146,7 @@ def _collect_modules(trainer: Any, optimizer: Any, options: Options) -> tuple[nn
     A loss may have parameters of its own, like the ``SoftmaxLoss`` of sentence-transformers. The trainer keeps such a
     module as an attribute, or in a dict with one entry per dataset.
     """
-    outside = set(find_outside(trainer.model, optimizer))
+    outside = {each for group in optimizer.param_groups for each in group["params"]} - set(trainer.model.parameters())
     owners = {}
     for name, value in vars(trainer).items():
         candidates = value.values() if isinstance(value, dict) else [value]

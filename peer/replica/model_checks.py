@@ -32,7 +32,7 @@ def check_supported(model: nn.Module, optimizer: torch.optim.Optimizer, roles: B
     state = state_of(model, roles=roles)
     if not any(each.requires_grad for each in model.parameters()):
         raise ConfigError("the model has no trainable parameters; set requires_grad on at least one")
-    if outside := find_outside(model, optimizer):
+    if outside := _find_outside(model, optimizer):
         raise ConfigError(
             f"the optimizer trains a parameter of shape {tuple(outside[0].shape)} outside the model, which would "
             "differ between peers. If it belongs to another module, such as a loss, pass nn.ModuleList([model, other]) "
@@ -79,7 +79,7 @@ def check_initialized(state: State) -> None:
         )
 
 
-def find_outside(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[Tensor]:
+def _find_outside(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[Tensor]:
     """Return the parameters of an optimizer that are not in the model."""
     known = set(model.parameters())
     return [each for group in optimizer.param_groups for each in group["params"] if each not in known]
