@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 
 import torch
 from torch import Tensor, nn
@@ -12,10 +12,12 @@ from torch import Tensor, nn
 from peer.errors import ConfigError
 from peer.replica.buffer_roles import BufferRoles, strip_role
 from peer.replica.frozen import find_changed, sample_values
-from peer.replica.state import Tensors, state_of
+from peer.replica.state import State, Tensors, state_of
 
 _OWN_WEIGHTS = re.compile("ScheduleFree|Lookahead|MADGRAD|DAdaptAdaGrad|^Ranger", re.IGNORECASE)
 """Optimizers that compute the weights from their own copy, which the deltas of other peers do not reach."""
+
+_AFTER_TO_EMPTY = "After to_empty() or torch.empty(), initialize or load every tensor before creating peer.Optimizer"
 
 logger = logging.getLogger(__name__)
 
@@ -26,13 +28,16 @@ def check_supported(model: nn.Module, optimizer: torch.optim.Optimizer, roles: B
         raise ConfigError("peer.Optimizer expects a Swarm, an nn.Module and a torch.optim.Optimizer, in that order")
     if wrappers := _module_classes(model) & {"FullyShardedDataParallel", "DeepSpeedEngine"}:
         raise ConfigError(f"{min(wrappers)} is not supported; use DistributedDataParallel, or FSDP2's fully_shard")
-    if any(nn.parameter.is_lazy(each) or each.is_meta for each in model.parameters()):
-        raise ConfigError("the model has uninitialized parameters; materialize them, or run one forward pass first")
-    state, known = state_of(model, roles=roles), set(model.parameters())
-    if not any(each.requires_grad for each in known):
+    _check_materialized(model)
+    state = state_of(model, roles=roles)
+    if not any(each.requires_grad for each in model.parameters()):
         raise ConfigError("the model has no trainable parameters; set requires_grad on at least one")
-    if any(each not in known for group in optimizer.param_groups for each in group["params"]):
-        raise ConfigError("the optimizer has parameters outside the model; put all modules in an nn.ModuleList")
+    if outside := _find_outside(model, optimizer):
+        raise ConfigError(
+            f"the optimizer trains a parameter of shape {tuple(outside[0].shape)} outside the model, which would "
+            "differ between peers. If it belongs to another module, such as a loss, pass nn.ModuleList([model, other]) "
+            "to peer.Optimizer. With a Trainer, make that module an attribute of the trainer or the LightningModule"
+        )
     if len({each.device for each in state.weights.values()}) > 1:
         raise ConfigError("the trainable parameters are on several devices; move them to a single device")
     if found := next(filter(_OWN_WEIGHTS.search, _class_names(optimizer)), None):
@@ -48,12 +53,44 @@ def check_supported(model: nn.Module, optimizer: torch.optim.Optimizer, roles: B
         if weight.dtype != torch.float32:
             raise ConfigError(f"'{name}' must be float32, but got {weight.dtype}; use model.float() and autocast")
         if not weight.requires_grad and not local.isfinite().all():
-            raise ConfigError(f"buffer '{strip_role(name)}' is not finite, so it cannot be averaged; make it 'local'")
+            raise ConfigError(
+                f"buffer '{strip_role(name)}' is not finite and cannot be averaged; initialize it, or make it 'local'"
+            )
     for name, buffer in state.buffers.items():
         if not _survives_float32(buffer):
             raise ConfigError(
-                f"buffer '{strip_role(name)}' has NaN, or cannot be sent as float32; register it with persistent=False"
+                f"buffer '{strip_role(name)}' has NaN, or cannot be sent as float32; initialize it, or register it "
+                "with persistent=False"
             )
+
+
+def check_initialized(state: State) -> None:
+    """Raise `ConfigError` if a parameter has values that no initialization gives, and training would seem to diverge.
+
+    Uninitialized memory often holds NaN, or numbers whose squares overflow. Frozen parameters are only sampled.
+    """
+    trained = {name: local_tensor(each.detach()) for name, each in state.weights.items() if each.requires_grad}
+    names = [name for name, each in trained.items() if not torch.linalg.vector_norm(each).isfinite()]
+    names += [name for name, sample in sample_values(state.fixed).items() if sample.isnan().any()]
+    if names:
+        raise ConfigError(
+            f"'{names[0]}' contains NaN, infinity or huge values before any training; check the file from which it was "
+            f"loaded. {_AFTER_TO_EMPTY}"
+        )
+
+
+def _find_outside(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[Tensor]:
+    """Return the parameters of an optimizer that are not in the model."""
+    known = set(model.parameters())
+    return [each for group in optimizer.param_groups for each in group["params"] if each not in known]
+
+
+def _check_materialized(model: nn.Module) -> None:
+    for name, tensor in model.state_dict(keep_vars=True).items():
+        if nn.parameter.is_lazy(tensor):
+            raise ConfigError(f"'{name}' is uninitialized, because its module is lazy; run one forward pass first")
+        if isinstance(tensor, Tensor) and tensor.is_meta:
+            raise ConfigError(f"'{name}' is on the meta device; call model.to_empty() first. {_AFTER_TO_EMPTY}")
 
 
 def is_sharded(model: nn.Module) -> bool:
@@ -129,45 +166,6 @@ class FrozenGuard:
             )
         self._revision = revision
         self._sample = sample
-
-
-class LoadGuard:
-    """Makes ``load_state_dict`` fail for the trainable parameters, before it has changed any of them.
-
-    Exchanges would spread the loaded weights to the other peers, and the outer momentum would amplify the jump.
-
-    Args:
-        model: The model to protect. Its copies are not protected.
-        is_training: Function that returns False once loading is allowed again.
-    """
-
-    def __init__(self, model: nn.Module, is_training: Callable[[], bool]) -> None:
-        self._is_training = is_training
-        owners = [each for each in model.modules() if _trainable_names(each)]
-        self._handles = [each.register_load_state_dict_pre_hook(self) for each in owners]  # type: ignore[no-untyped-call]
-
-    def remove(self) -> None:
-        """Remove the hooks from the model."""
-        while self._handles:
-            self._handles.pop().remove()
-
-    def __call__(self, module: nn.Module, state_dict: Mapping[str, object], prefix: str, *_: object) -> None:
-        if self._is_training() and any(prefix + name in state_dict for name in _trainable_names(module)):
-            raise ConfigError(
-                "loading weights during training would damage the models of all peers; load initial weights before "
-                "creating peer.Optimizer, and other weights into a copy of the model. A peer resumes by itself"
-            )
-
-    def __reduce__(self) -> tuple[object, ...]:
-        """Replace this hook with a no-op (`"".format`) when the model is copied or pickled.
-
-        The copy can then load weights, and unpickling it does not require peerloom.
-        """
-        return getattr, ("", "format")
-
-
-def _trainable_names(module: nn.Module) -> list[str]:
-    return [name for name, each in module.named_parameters(recurse=False) if each.requires_grad]
 
 
 def make_contiguous(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:

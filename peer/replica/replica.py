@@ -290,10 +290,15 @@ class Replica:
 
         Such a replica takes no outer steps, which would update its anchor, so the anchor is set to the weights here.
         """
-        outer_step(self.state, gain=1.0, rate=1.0, scratch=self._scratch)
+        self.reset_momentum()
         self.clock.set_round(max(self.state.round, min(round, self.clock.amendment.last_round(self.run.rounds))))
         self._settle_work()
         self._notify()
+
+    def reset_momentum(self) -> None:
+        """Set the anchor to the weights."""
+        with self.lock.for_update():
+            outer_step(self.state, gain=1.0, rate=1.0, scratch=self._scratch)
 
     @profiled("fingerprint")
     def measure_fingerprint(self) -> None:
@@ -502,14 +507,7 @@ class Replica:
     def add_delta(self, delta: WeightDelta, factor: float) -> None:
         """Add `delta`, scaled by `factor`, to the weights."""
         self._is_fingerprint_current = False
-        weights = self.state.weights
-        floors = [(each, each / 4) for name, each in weights.items() if name.endswith("running_var")]
-        try:
-            delta.add_(factor, weights, scratch=self._scratch)
-        finally:
-            # A delayed or lossily compressed delta could make a running variance negative.
-            for variance, floor in floors:
-                variance.clamp_(min=floor)
+        delta.add_(factor, self.state.weights, scratch=self._scratch)
 
     def _local_update(self, weight: Tensor) -> Tensor:
         return weight.detach() - self.state.anchor[self._names[weight]].to(weight.device)
