@@ -44,6 +44,15 @@ SLOW_SEEDS = {*HONEST_SEEDS[:100], 111, 135, *DISHONEST_SEEDS[:18], *AUXILIARY_S
 PLAIN_SEEDS = [794, 850, 997, 1395, 1434, 1438, 1666, 1755, 2407, 3069, 3168, 3505, 3720, 4261]
 """Seeds of `generate_plain` that have found bugs that no earlier seed finds."""
 
+MENDED_SEEDS = {
+    5049: "a loop ends early while no partner is online",
+    5294: "a loop ends early while its partner is paused",
+    5347: "an exchange begins during the first step",
+    5523: "a restarted peer holds work of its own",
+    5616: "a member measures its download until the run has ended",
+    5769: "a script cannot sign the end of the run",
+}
+
 MIN_APPLIED = {
     "reported_models_are_equal": 11,
     "cut_off_peers_report_no_success": 0,
@@ -105,6 +114,12 @@ def test_the_invariants_hold(seed: int) -> None:
 def test_the_invariants_hold_in_histories_that_once_failed(seed: int) -> None:
     violations = check(run_history(generate_plain(seed)))
     assert not violations, f"seed {seed} has failed; replay it with: python -m tests.histories {seed} --plain"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", MENDED_SEEDS, ids=MENDED_SEEDS.get)
+def test_the_invariants_hold_in_rare_situations(seed: int) -> None:
+    assert not examine(seed)[0], f"seed {seed} has failed; replay it with: python -m tests.histories {seed}"
 
 
 def test_the_invariants_hold_if_a_partition_outlasts_the_run() -> None:

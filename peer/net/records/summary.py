@@ -37,7 +37,7 @@ WeightsStatus = Literal["missing", "initial", "trained"]
 
 
 class Stage(IntEnum):
-    """How far a peer has come in a run. Only an amendment or another model takes it back to an earlier stage."""
+    """How far a peer has come in a run. Once the run has ended, only an amendment or another model takes it back."""
 
     TRAINING = 0
 
