@@ -208,7 +208,11 @@ class Stepper:
     @profiled("poll")
     def poll(self) -> None:
         """Run the node's commands until the peer may take a step or has left."""
-        self._node.wait_for_turn()
+        try:
+            self._node.wait_for_turn()
+        finally:
+            if self.finished:  # The last step may have outlasted the node.
+                self._batches.stop()
 
     def register_state(self, name: str, stateful: Stateful) -> None:
         """Restore an object from the checkpoint that has been loaded, and add it to all later ones."""
@@ -280,7 +284,7 @@ class Stepper:
 
     def _identify_batches(self) -> None:
         self._batches.count_step()
-        self.replica.batches_hash = self._batches.value
+        self.replica.record_batches(self._batches.value)
 
     def _repair_other_optimizers(self) -> None:
         """Zero the non-finite state of registered optimizers, which would corrupt the recovered weights."""

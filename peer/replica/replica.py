@@ -132,7 +132,7 @@ class Replica:
         listeners: Functions that are called whenever the status has changed other than by a step.
         weights_status: See `ReplicaStatus.weights`.
         revision: See `ReplicaStatus.revision`.
-        batches_hash: See `peer.replica.batch_fingerprint`. It is set by the owner of the model.
+        batches_hash: See `BatchFingerprint.value`.
         sweep_s: Time in which this peer exchanges the whole model once, in seconds, or infinity.
         useful_sweep_s: The time below which faster sweeps gain almost nothing, at most a round, or 0 if it is unknown.
         outer: The gain, lag and learning rate multiplier that are currently in effect.
@@ -468,6 +468,10 @@ class Replica:
     def record_validation(self, validation: Validation) -> None:
         """Store the validation loss of the current weights."""
         self.state.validation = validation
+
+    def record_batches(self, batches_hash: int) -> None:
+        """Set `batches_hash`."""
+        self.batches_hash = batches_hash
 
     def set_shard(self, shard: int) -> None:
         """Change the data shard that the training loop should read."""

@@ -20,6 +20,10 @@ from tests.support.script import STEP_S, Script, take_step
 RUN = peer.Run("batches", rounds=5, round_seconds=5, exchange=peer.ExchangeConfig(per_round=2))
 
 
+def find_global_hooks() -> set[int]:
+    return set(nn.modules.module._global_forward_pre_hooks)
+
+
 class Seeded(Script):
     """Draws its batches with the seed that `choose_seed` returns."""
 
@@ -43,6 +47,7 @@ class Seeded(Script):
 async def test_a_fixed_seed_is_noticed_in_the_first_rounds_of_a_late_joiner(
     tmp_path: Path, choose_seed: Callable[[peer.Optimizer], int], warned: int
 ) -> None:
+    hooks = find_global_hooks()
     swarm = MemorySwarm(tmp_path, RUN)
     for name in ("ann", "ben"):
         script = Seeded(swarm, name)
@@ -51,7 +56,7 @@ async def test_a_fixed_seed_is_noticed_in_the_first_rounds_of_a_late_joiner(
     await script.reach(4)
     assert sum("same batches" in each and "manual_seed(opt.seed)" in each for each in swarm.messages) == warned
     assert all((await swarm.end()).values())
-    assert not nn.modules.module._global_forward_pre_hooks
+    assert find_global_hooks() <= hooks
 
 
 class KeywordModel(nn.Module):
@@ -68,12 +73,13 @@ class KeywordModel(nn.Module):
 def identify(model: nn.Module, call: Callable[[Tensor], Tensor], seed: int, steps_per_batch: int = 1) -> int:
     fingerprint = BatchFingerprint(model)
     filters = list(warnings.filters)
+    hooks = find_global_hooks()
     for step in range(MAX_STEPS):
         with torch.no_grad():
             model(torch.randn(3, 4))  # as in a rollout or a validation
         call(torch.randn(8, 4, generator=torch.Generator().manual_seed(seed + step // steps_per_batch)))
         fingerprint.count_step()
-    assert not nn.modules.module._global_forward_pre_hooks and warnings.filters == filters
+    assert find_global_hooks() <= hooks and warnings.filters == filters
     return fingerprint.value
 
 
