@@ -169,6 +169,8 @@ async def test_partitioned_halves_merge_without_losing_progress(
         found, worst = await swarm.evaluate()
         # One partner adds what the other subtracts, so the rounding errors of a codec cancel in the average.
         assert (found.average or math.inf) <= apart.average + tolerance
+        if codec == "none":  # Without them, each peer only moves toward that average.
+            assert worst <= max(worst_apart, apart.average) + tolerance
         if (found.divergence or 1.0) <= together and worst <= worst_apart:
             break
     else:
