@@ -52,7 +52,7 @@ class Optimizer(torch.optim.Optimizer):
 
     The ranks of a torch.distributed job form one peer. The model must then be trained with DDP or FSDP2, and all ranks
     must create the optimizer and call `step`, `poll`, `register_state`, `end_run` and `finish` in the same order.
-    Their work is summed, and their losses, including those of `eval_fn`, are averaged.
+    The work that they pass is summed, and their losses, including those of `eval_fn`, are averaged.
 
     Args:
         swarm: A swarm that is not yet attached to an optimizer. It is opened if necessary.
@@ -161,8 +161,8 @@ class Optimizer(torch.optim.Optimizer):
         Args:
             closure: An optional closure that is passed to the wrapped optimizer.
             loss: Training loss of the batch. The loss is shown by `peer status` and used to detect divergence.
-            work: Batch size, in the unit given by `Run.unit`. Required if peers use different batch sizes. Defaults
-                to 1.
+            work: Batch size, in the unit given by `Run.unit`. Required if peers use different batch sizes. In a job,
+                pass the size of this rank's own batch. By default, a step counts as 1, even that of several ranks.
 
         Returns:
             The result of the wrapped optimizer's step.
@@ -352,15 +352,15 @@ class Optimizer(torch.optim.Optimizer):
         self._averaged_buffers.reattach()
         return result
 
-    def _take_recorded(self, loss: Tensor | float | None, work: int | None) -> tuple[Tensor | float | None, int]:
+    def _take_recorded(self, loss: Tensor | float | None, work: int | None) -> tuple[Tensor | float | None, int | None]:
         """Return the arguments of `step`, with the values from `record` as defaults."""
         if loss is None and self._recorded_losses:
             loss = sum(self._recorded_losses) / len(self._recorded_losses)
         if work is None:
-            work = 1 if self._recorded_work is None else self._recorded_work
+            work = self._recorded_work
         self._recorded_losses.clear()
         self._recorded_work = None
-        return loss, int(work)
+        return loss, None if work is None else int(work)
 
     def _notice_end(self) -> None:
         """Copy the final tensors that the script changes by itself, through a forward pass or another optimizer."""

@@ -111,7 +111,7 @@ class DeltaQueue:
                 # gradient may be contained in the delta itself, which would bias the estimate.
                 if replica.state.step > step:
                     with SuppressOutOfMemory():
-                        slope = sample.slope(replica.state.weights)
+                        slope = sample.slope(replica.prepare_gradients())
                 self._measurements.append(Measurement(exchange, sample, slope))
             self._stall_s += runtime.monotonic() - began_s
 
@@ -148,7 +148,7 @@ class DeltaQueue:
         self._stall_s += runtime.monotonic() - began_s
 
     def _finish_measurement(self, exchange: Exchange, sample: DeltaSample, before: float) -> None:
-        after = sample.slope(self._replica.state.weights)
+        after = sample.slope(self._replica.prepare_gradients())
         self._unmeasured = 0 if math.isfinite(after) else self._unmeasured + 1
         if self._unmeasured == MAX_UNMEASURED:
             logger.warning(

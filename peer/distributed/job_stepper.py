@@ -1,9 +1,8 @@
-"""The steps of a job: the leader runs an ordinary `Stepper`, and the followers receive its results."""
+"""The steps of a job: the leader runs an ordinary `Stepper`, on whose command all ranks take their inner step."""
 
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import deepcopy
@@ -15,13 +14,16 @@ import torch
 from torch import Tensor, nn
 
 from peer.distributed.job import Job
-from peer.distributed.rendezvous import has_process_group
-from peer.distributed.replication import ReplicatedModel
+from peer.distributed.job_optimizer import JobOptimizer
+from peer.distributed.optimizer_state import Description, OptimizerState, describe_tree
+from peer.distributed.rank_checks import JoinCheck, UpdateCheck, check_job
+from peer.distributed.replication import ChangeTracker, ReplicatedModel
 from peer.errors import Cancelled, ConfigError
 from peer.node.node import Node
-from peer.node.stepper import MODULES_KEY, Progress, Stateful, Stepper, StepperOptions, restore_object
+from peer.node.stepper import MODULES_KEY, Progress, Stateful, Stepper, StepperOptions, repair_optimizer, restore_object
+from peer.replica.buffer_roles import is_statistic
 from peer.replica.checkpoints.checkpoint import encode_tree
-from peer.replica.model_checks import is_dtensor, is_sharded
+from peer.replica.model_checks import is_dtensor, is_sharded, local_tensor
 from peer.replica.state import Tensors, describe_mismatch, shapes_of, state_of
 from peer.replica.validator import EvalFn, collect_losses, in_eval_mode
 
@@ -32,20 +34,32 @@ RANKS_KEY = "peer.ranks"
 """Key in `State.extra` of the followers' registered states. Those of the leader are saved as by a plain peer."""
 
 REPLICATED = (nn.Module, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.amp.GradScaler)
-"""Types of registered objects that are the same on all ranks, so that only the leader's is saved."""
+"""Types of registered objects that are the same on all ranks, so that only the leader's is saved.
+
+An optimizer may divide its state among the ranks, so a follower's is saved too if it differs.
+"""
 
 CHECKED_STEPS = 3
-"""Number of steps, after the start, in which the ranks compare their gradients and their losses."""
+"""Number of steps, after the start, in which the ranks compare their updates and their losses.
+
+They compare their updates again at the start of each round.
+"""
 
 logger = logging.getLogger(__name__)
 
 
 class RankStep(NamedTuple):
-    """What one rank contributes to a step. `gradient_norms` is empty after `CHECKED_STEPS`."""
+    """What one rank contributes to a step.
+
+    Attributes:
+        loss: The loss of its batch.
+        work: The size of its batch, if the script has given it.
+        is_empty: Whether the call has no arguments, and all learning rates and gradients are zero.
+    """
 
     loss: float | None
-    work: int
-    gradient_norms: dict[str, float]
+    work: int | None
+    is_empty: bool
 
 
 class JobStepper:
@@ -68,7 +82,7 @@ class JobStepper:
     def __init__(
         self, job: Job, node: Node | None, model: nn.Module, optimizer: torch.optim.Optimizer, options: StepperOptions
     ) -> None:
-        _check_supported(model, optimizer, options)
+        check_job(model, optimizer, options)
         self._job = job
         self._model = model
         self._inner = optimizer
@@ -78,45 +92,61 @@ class JobStepper:
         if is_sharded(model):
             from peer.distributed import mirror  # Importing FSDP2 takes a second.
 
-            self._mirror = mirror.MirroredModel(job, model, optimizer, options.share_frozen, options.buffers)
-        self._copies = self._mirror or ReplicatedModel(job, model, options.share_frozen, options.buffers)
-        self._own = state_of(model, roles=options.buffers)
+            with_gradients = node is not None and not node.run.exchange.non_iid
+            self._mirror = mirror.MirroredModel(job, model, options.share_frozen, options.buffers, with_gradients)
+        self._copies = copies = self._mirror or ReplicatedModel(job, model, options.share_frozen, options.buffers)
+        self._changes = ChangeTracker(copies.state)
+        weights = state_of(model, roles=options.buffers).weights
+        self._optimizer_state = OptimizerState(job, copies.buckets, optimizer, weights, copies.state.weights)
+        self._optimizer = JobOptimizer(job, optimizer, self._optimizer_state, self._finish_step)
+        self._update_check = UpdateCheck(job, weights)
+        self._join_check = JoinCheck(model)
         self._per_rank: dict[str, Stateful] = {}
+        self._other_optimizers: dict[str, torch.optim.Optimizer] = {}
         self._collected: dict[str, Any] = {}
-        self._is_loaded = True  # The leader has loaded a state that the followers do not have yet.
-        self._was_evaluated = False
         self._steps = 0
         self._steps_with_equal_losses = 0
-        job.register(self._receive_progress, self._evaluate, self._gather_registered)
+        job.register(self._receive_progress, self._evaluate, self._gather_registered, self._repair_other_optimizers)
         functions = [name for name in ("eval_fn", "private_eval_fn") if getattr(options, name) is not None]
-        setup = shapes_of(self._own.weights), [functions, options.share_frozen, dict(options.buffers)]
+        setup = shapes_of(weights), [functions, options.share_frozen, dict(options.buffers)]
         # All ranks receive the saved objects now, because they disconnect at once if the run is already over.
         self._saved: dict[str, Any] = job.lead("peer.Optimizer()", partial(self._join, node), setup)
         if MODULES_KEY in self._saved and not job.is_leader:
             model.load_state_dict(self._saved[MODULES_KEY], strict=False)
+        self._update_check.begin()
 
     @property
     def finished(self) -> bool:
         """See `peer.Optimizer.finished`."""
         return self._job.is_finished
 
-    def step(self, closure: Callable[[], Any] | None, loss: Tensor | float | None, work: int) -> Any:
-        """Take an inner step with the mean loss and the total work of all ranks."""
+    def step(self, closure: Callable[[], Any] | None, loss: Tensor | float | None, work: int | None) -> Any:
+        """Take an inner step with the mean loss and the total work of all ranks. Without any, the work is 1."""
         # The closure contains collectives. If one of them hung inside the leader's step, the peer could not be saved.
         with torch.enable_grad():
             result = None if closure is None else closure()
+        self._inner._opt_called = True  # type: ignore[attr-defined]  # A scheduler would warn after a skipped step.
+        if self.finished:
+            return result
+        self._join_check.check()
+        is_empty = closure is None and loss is None and work is None and _is_empty_step(self._inner)
         loss = result if loss is None else loss
         if loss is not None:
             loss = float(loss.detach().mean() if isinstance(loss, Tensor) else loss)
         self._steps += 1
-        norms = self._measure_gradients() if self._steps <= CHECKED_STEPS else {}
-        self._inner._opt_called = True  # type: ignore[attr-defined]  # A scheduler would warn on the followers.
-        self._lead("step()", self._step, RankStep(loss, work, norms))
+        round = self.progress.round
+        self._optimizer.closure = None if closure is None else _replay_first_call(closure, result)
+        self._lead("step()", self._step, RankStep(loss, work, is_empty))
+        self._optimizer.closure = None
+        if self._steps < CHECKED_STEPS or self.progress.round != round or self._update_check.has_begun:
+            self._update_check.begin()
         return result
 
     def poll(self) -> None:
         """See `peer.Optimizer.poll`."""
         self._lead("poll()", self._poll)
+        if self._update_check.has_begun:
+            self._update_check.begin()
 
     def register_state(self, name: str, stateful: Stateful) -> None:
         """Save an object of each rank. If the job has grown, a new rank starts from the leader's state."""
@@ -132,8 +162,11 @@ class JobStepper:
             self._leader.register_state(name, stateful)
         elif name in self._saved:
             states = [self._saved.pop(name), *self._saved.get(RANKS_KEY, {}).get(name, ())]
-            restore_object(stateful, states[self._job.rank if self._job.rank < len(states) else 0])
-        if not is_replicated:
+            own = states[self._job.rank] if self._job.rank < len(states) else None
+            restore_object(stateful, states[0] if own is None else own)
+        if isinstance(stateful, torch.optim.Optimizer):
+            self._other_optimizers[name] = stateful
+        elif not is_replicated:
             self._per_rank[name] = stateful
 
     def offload(self) -> None:
@@ -160,10 +193,6 @@ class JobStepper:
             return self._job.lead(name, call, argument)
         return call([argument]) if self._job.is_leader else None
 
-    def _measure_gradients(self) -> dict[str, float]:
-        gradients = {name: each.grad for name, each in self._own.weights.items() if each.grad is not None}
-        return {name: float(each.norm()) for name, each in gradients.items() if not is_dtensor(each)}
-
     # ------------------------------------------------------------------ on the leader
 
     @property
@@ -181,45 +210,46 @@ class JobStepper:
                 raise ConfigError(f"rank {rank} passes other options than rank 0; pass eval_fn and the rest on all")
         node.info.processes = self._job.size
         options = replace(self._options, eval_fn=self._wrap("eval_fn"), private_eval_fn=self._wrap("private_eval_fn"))
+        # A loaded state passes through the CPU, since the leader's device may have room for only a part of it.
+        options = replace(options, offload={**options.offload, "inner": self._copies.state.weights})
+        self._optimizer_state.gather()
         if (mirror := self._mirror) is None:
-            self._stepper = Stepper(node, self._model, self._inner, options)
+            self._stepper = Stepper(node, self._model, self._optimizer, options)
         else:
             mirror.fill()
-            options = replace(options, offload={**options.offload, "inner": mirror.state.weights})
-            self._stepper = Stepper(node, mirror.module, mirror.optimizer, options, mirror.state)
+            self._stepper = Stepper(node, mirror.module, self._optimizer, options, mirror.state)
+            self._stepper.replica.gradient_hooks.append(mirror.gather_gradients)
         replica = self._stepper.replica
         replica.state_hooks.append(self._collect_state)
-        replica.load_hooks.append(self._record_load)
+        replica.load_hooks.append(self._optimizer.record_load)
+        if replica.revision:
+            self._optimizer.record_load()
         self._job.return_hooks.append(self._update_followers)
         return dict(replica.state.extra)
 
     def _step(self, contributions: list[Any]) -> None:
         steps = [RankStep(*each) for each in contributions]
+        if all(each.is_empty for each in steps):
+            with self._leader.updating():
+                self._optimizer.step_ranks()
+            return
         if self._steps <= CHECKED_STEPS and len(steps) > 1:
-            self._check_data_parallel(steps)
+            self._check_losses(steps)
         losses = [each.loss for each in steps if each.loss is not None]
-        work = sum(each.work for each in steps)
+        works = [each.work for each in steps if each.work is not None]
         self._job.wait_for_collectives(self._leader.replica.device)
-        self._leader.step(None, sum(losses) / len(losses) if losses else None, work)
-        if self._per_rank and self._job.can_command and self._leader.progress.round != self.progress.round:
+        self._leader.step(None, sum(losses) / len(losses) if losses else None, sum(works) if works else None)
+        if self._job.can_command and self._leader.progress.round != self.progress.round:
             self._collect_registered()
 
     def _poll(self, _: list[Any]) -> None:
         if self._mirror is not None and not self.finished:
-            with self._leader.updating():
-                self._mirror.gather_model()
+            with self._leader.updating():  # The script may have changed the model since the last step.
+                self._job.command(self._mirror.gather_model)
+        self._changes.reset()
         self._leader.poll()
 
-    def _check_data_parallel(self, steps: list[RankStep]) -> None:
-        """Make sure that the leader's gradients contain the work of all ranks."""
-        for rank, step in enumerate(steps):
-            for name, norm in step.gradient_norms.items():
-                own_norm = steps[0].gradient_norms.get(name, 0.0)
-                if math.isfinite(norm + own_norm) and not math.isclose(norm, own_norm, rel_tol=1e-3):
-                    raise ConfigError(
-                        f"ranks 0 and {rank} have different gradients for '{name}', so the work of rank {rank} would "
-                        "be lost; run the forward pass through DistributedDataParallel, or apply fully_shard"
-                    )
+    def _check_losses(self, steps: list[RankStep]) -> None:
         self._steps_with_equal_losses += bool(steps[0].loss) and len({each.loss for each in steps}) == 1
         if self._steps_with_equal_losses == CHECKED_STEPS:
             logger.warning(
@@ -227,26 +257,29 @@ class JobStepper:
                 "use peer.ShardSampler, or add the rank to the seed"
             )
 
-    def _record_load(self) -> None:
-        self._is_loaded = True
-
     def _update_followers(self) -> None:
         leader = self._leader
-        self._copies.update_ranks(is_replaced=self._is_loaded or self._was_evaluated or self.finished)
-        if self._is_loaded and self._mirror is not None:
-            self._mirror.scatter_optimizer_state()
-        self._is_loaded = self._was_evaluated = False
+        state = self._copies.state
+        self._send_changes([*state.weights, *state.buffers] if self.finished else [])
+        if self._optimizer_state.is_loaded:
+            self._optimizer_state.scatter()
+            self._job.command(self._repair_other_optimizers)
         self._job.command(self._receive_progress, leader.shard, leader.completed, astuple(leader.progress))
+
+    def _send_changes(self, further: list[str]) -> None:
+        """Send the tensors that the leader has changed by itself, and some further ones."""
+        self._changes.mark(further)
+        if names := self._changes.take():
+            self._copies.update_ranks(names)
 
     def _collect_state(self) -> dict[str, Any]:
         """Gather what only the followers have. If they cannot be asked, their last answers are saved again."""
         if self._job.can_command:
             # The failure of a rank must not prevent the save. It is raised again when the script's call returns.
             with suppress(Exception):
-                if self._mirror is not None and not self._is_loaded:
-                    self._mirror.gather_optimizer_state()
+                self._optimizer_state.gather()
                 self._collect_registered()
-        elif self._mirror is not None or self._per_rank:
+        elif self._per_rank or not self._optimizer_state.is_replicated:
             logger.warning(
                 "the job has stopped within a step. The weights are saved, but the ranks' registered states are those "
                 "of the last round, and the state of a sharded optimizer is that of the previous checkpoint"
@@ -254,21 +287,33 @@ class JobStepper:
         return self._collected
 
     def _collect_registered(self) -> None:
-        own, *others = self._job.command(self._gather_registered)
-        self._collected = deepcopy(own) | {RANKS_KEY: {name: [each[name] for each in others] for name in own}}
+        if self._per_rank or self._other_optimizers:
+            optimizers = {name: describe_tree(each.state_dict()) for name, each in self._other_optimizers.items()}
+            own, *others = self._job.command(self._gather_registered, optimizers)
+            followers = {name: [each.get(name) for each in others] for name in (*own, *optimizers)}
+            self._collected = deepcopy(own) | {RANKS_KEY: followers}
 
     def _wrap(self, name: str) -> EvalFn | None:
         def evaluate() -> list[float]:
             if not self._job.can_command:  # Another thread is closing the swarm.
                 raise Cancelled
-            self._was_evaluated = True
-            self._copies.update_ranks(is_replaced=True)  # The leader may hold another peer's model on trial.
+            # The leader may hold another peer's model on trial, and its buffers are those of the peer.
+            state = self._copies.state
+            self._send_changes([*state.buffers, *filter(is_statistic, state.weights)])
+            self._changes.mark(state.buffers)  # The end of a trial restores a resized one without changing it in place.
             return [loss for losses in self._job.command(self._evaluate, name) for loss in losses]
 
         original = getattr(self._options, name)
         return None if original is None else _JobEvalFn(original, evaluate)
 
     # ------------------------------------------------------------------ commands, which run on all ranks
+
+    def _finish_step(self) -> None:
+        self._update_check.finish()
+        if self._mirror is not None:
+            self._mirror.gather_model()
+        if self._job.is_leader:
+            self._changes.reset()
 
     def _receive_progress(self, shard: int, completed: float, progress: tuple[Any, ...]) -> None:
         self.shard = shard
@@ -277,10 +322,21 @@ class JobStepper:
 
     def _evaluate(self, name: str) -> list[Any]:
         with in_eval_mode(self._model):
-            return self._job.gather(collect_losses(getattr(self._options, name)))
+            losses = collect_losses(getattr(self._options, name))
+        if self._mirror is not None:
+            self._mirror.reshard()
+        return self._job.gather(losses)
 
-    def _gather_registered(self) -> list[Any]:
-        return self._job.gather({name: each.state_dict() for name, each in self._per_rank.items()})
+    def _gather_registered(self, leader_optimizers: dict[str, Description]) -> list[Any]:
+        states = {name: each.state_dict() for name, each in self._per_rank.items()}
+        for name, optimizer in self._other_optimizers.items():
+            if not self._job.is_leader and describe_tree(state := optimizer.state_dict()) != leader_optimizers[name]:
+                states[name] = state
+        return self._job.gather(states)
+
+    def _repair_other_optimizers(self) -> None:
+        for optimizer in self._other_optimizers.values():
+            repair_optimizer(optimizer)
 
 
 class _JobEvalFn:
@@ -297,14 +353,16 @@ class _JobEvalFn:
         return getattr(self._original, name)
 
 
-def _check_supported(model: nn.Module, optimizer: torch.optim.Optimizer, options: StepperOptions) -> None:
-    if not has_process_group():
-        raise ConfigError(
-            "WORLD_SIZE makes this process part of a job, but it has no process group; call init_process_group before "
-            "creating peer.Optimizer. If each process is meant to be a peer by itself, unset RANK and WORLD_SIZE"
-        )
-    classes = {base.__name__ for base in type(optimizer).__mro__}
-    if found := classes & {"LBFGS", "ZeroRedundancyOptimizer", "PostLocalSGDOptimizer"}:
-        raise ConfigError(f"{min(found)} needs all ranks during its step; use a plain optimizer, such as AdamW")
-    if options.observer is not None and is_sharded(model):
-        raise ConfigError("an observer runs only on rank 0, so it cannot measure a sharded model; use eval_fn")
+def _replay_first_call(closure: Callable[[], Any], result: Any) -> Callable[[], Any]:
+    """Return a closure whose first call has already been made. Optimizers such as L-BFGS make further ones."""
+    results = [result]
+    return lambda: results.pop() if results else closure()
+
+
+def _is_empty_step(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether a step can only create the optimizer's state, for which torch.distributed.checkpoint takes one."""
+    groups = optimizer.param_groups
+    if any(group.get("lr") != 0 for group in groups):
+        return False
+    gradients = [each.grad for group in groups for each in group["params"] if each.grad is not None]
+    return not any(local_tensor(each).any() for each in gradients)

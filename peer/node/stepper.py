@@ -145,7 +145,7 @@ class Stepper:
         self._wait_for_next_step()  # The swarm's speed is estimated from the first step, so it is throttled too.
         self._constant_buffers.check(replica.revision)  # Some buffers change only in the first forward pass.
 
-    def step(self, closure: Callable[[], Any] | None, loss: Tensor | float | None, work: int) -> Any:
+    def step(self, closure: Callable[[], Any] | None, loss: Tensor | float | None, work: int | None) -> Any:
         """Take an inner step if the peer may, end the round if it is over, and wait until the next step may begin."""
         replica = self.replica
         with replica.queue.owner:
@@ -154,7 +154,7 @@ class Stepper:
                     result = None if closure is None else closure()
             else:
                 self._check_script()
-                result = replica.step(closure, loss, work)
+                result = replica.step(closure, loss, 1 if work is None else work)
                 self._components.checkpoints.prepare(lambda: replica.checkpoint_bytes)
             if replica.clock.round_is_over and not self.finished:
                 with defer_interrupt():
@@ -284,12 +284,9 @@ class Stepper:
         return [float(group.get("lr") or 0.0) for group in self._inner.param_groups]
 
     def _repair_other_optimizers(self) -> None:
-        """Zero the non-finite state of registered optimizers, which would corrupt the recovered weights."""
         for other in self._registered.values():
             if isinstance(other, torch.optim.Optimizer):
-                for value in (each for slots in other.state.values() for each in slots.values()):
-                    if isinstance(value, Tensor) and not value.is_sparse:
-                        value.nan_to_num_(0.0, 0.0, 0.0)
+                repair_optimizer(other)
 
     def _collect_extra_state(self) -> dict[str, Any]:
         """Return what a checkpoint needs besides the replica's own state, without copying tensors."""
@@ -327,6 +324,13 @@ class Stepper:
         self._constant_buffers.check(self.replica.revision)
         with self.replica.lock.for_update():
             make_contiguous(self._model, self._inner)
+
+
+def repair_optimizer(optimizer: torch.optim.Optimizer) -> None:
+    """Zero the non-finite state of a registered optimizer, which would corrupt the recovered weights."""
+    for value in (each for slots in optimizer.state.values() for each in slots.values()):
+        if isinstance(value, Tensor) and not value.is_sparse:
+            value.nan_to_num_(0.0, 0.0, 0.0)
 
 
 def restore_object(stateful: Stateful, saved: Any) -> None:

@@ -128,6 +128,7 @@ class Replica:
 
     Attributes:
         step_hooks: Functions that are called after each inner step, while its gradients are available.
+        gradient_hooks: Functions that are called before the gradients are read, and may provide them.
         state_hooks: Functions whose results are added to `State.extra` in checkpoints.
         load_hooks: Functions that are called after another state has been loaded.
         listeners: Functions that are called whenever the status has changed other than by a step.
@@ -160,6 +161,7 @@ class Replica:
         self.clock = RoundClock(run, state, now)
         self.lock = WeightsLock(self.device)
         self.step_hooks: list[Callable[[], None]] = []
+        self.gradient_hooks: list[Callable[[], None]] = []
         self.load_hooks: list[Callable[[], None]] = []
         self.state_hooks: list[Callable[[], dict[str, Any]]] = []
         self.listeners: list[Callable[[], None]] = []
@@ -499,6 +501,12 @@ class Replica:
             for variance, floor in floors:
                 variance.clamp_(min=floor)
 
+    def prepare_gradients(self) -> Tensors:
+        """Return the weights, for a caller that reads their gradients."""
+        for hook in self.gradient_hooks:
+            hook()
+        return self.state.weights
+
     def _local_update(self, weight: Tensor) -> Tensor:
         return weight.detach() - self.state.anchor[self._names[weight]].to(weight.device)
 
@@ -684,7 +692,7 @@ class Replica:
     def capture(self) -> State:
         """Return the complete state for a checkpoint, without copying tensors."""
         extra = self.state.extra | ({WEIGHT_KEY: self.work_weight} if self.clock.stage is Stage.ENDED else {})
-        extra[OPTIMIZER_KEY] = type(self._unwrapped_optimizer).__name__
+        extra[OPTIMIZER_KEY] = self._optimizer_labels[0]
         for hook in self.state_hooks:
             extra |= hook()
         return replace(self.state, inner=self.inner_state, extra=extra)
@@ -732,7 +740,7 @@ class Replica:
 
     def _usable_inner(self, state: State) -> Mapping[str, Mapping[str, Any]]:
         """Return a state's inner slots, unless another optimizer, or LoRDO with other ranks, has created them."""
-        is_same = state.extra.get(OPTIMIZER_KEY) in (None, type(self._unwrapped_optimizer).__name__)
+        is_same = state.extra.get(OPTIMIZER_KEY) in (None, *self._optimizer_labels)
         if "low_rank" in self._unwrapped_optimizer.defaults:
             # A group that the script adds later is not known yet, so it cannot be compared.
             names = [self._names.get(each, "") for group in self.optimizer.param_groups for each in group["params"]]
@@ -740,13 +748,18 @@ class Replica:
             own_shapes = shapes_of(self._initial_inner.get("basis", {}))
             is_same &= all(saved_shapes.get(name) == own_shapes.get(name) for name in names)
         if state.inner and not is_same:
-            logger.warning("the optimizer or its rank has changed, so its state is reset; the weights are kept")
+            logger.warning("the optimizer or its layout has changed, so its state is reset; the weights are kept")
             return {}
         return state.inner
 
     @property
+    def _optimizer_labels(self) -> list[str]:
+        """The values of `OPTIMIZER_KEY` that suit the inner optimizer. The first one is saved."""
+        return getattr(self.optimizer, "state_labels", [type(self._unwrapped_optimizer).__name__])
+
+    @property
     def _unwrapped_optimizer(self) -> torch.optim.Optimizer:
-        """The inner optimizer itself. The wrappers for offloading and sharding hold it as ``optimizer``."""
+        """The inner optimizer itself. The wrapper for offloading holds it as ``optimizer``."""
         return getattr(self.optimizer, "optimizer", self.optimizer)
 
     def catch_up(self, state: State) -> None:

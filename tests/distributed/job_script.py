@@ -36,6 +36,7 @@ parser.add_argument("--lordo", action="store_true", help="use LoRDO instead of A
 parser.add_argument("--timeout", type=float, default=200.0)
 parser.add_argument("--event", help="what the last rank does after its twelfth step")
 parser.add_argument("--late-watchdog", action="store_true", help="let the training thread be the first to save")
+parser.add_argument("--compare", action="store_true", help="compare all ranks with the replica after each step")
 args = parser.parse_args()
 
 
@@ -93,6 +94,17 @@ def loss_of(seed: int, rank: int) -> Tensor:
     return nn.functional.cross_entropy(wrapped(x[rank::size]).transpose(1, 2), y[rank::size])
 
 
+def compare_with_replica() -> None:
+    trained = [each.detach() for each in model.parameters() if each.requires_grad]
+    own = torch.cat([(each.full_tensor() if isinstance(each, DTensor) else each).flatten() for each in trained])
+    expected = torch.empty_like(own)
+    if rank == 0 and swarm.node.components is not None:
+        weights = swarm.node.components.replica.state.weights.values()
+        expected = torch.cat([each.detach().flatten() for each in weights if each.requires_grad])
+    dist.broadcast(expected, 0)
+    assert torch.equal(own, expected)
+
+
 torch.set_num_threads(1)
 torch.manual_seed(0)
 rank, size = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
@@ -133,6 +145,8 @@ while not opt.finished:
         opt.poll()  # The forward pass has changed the buffers.
     opt.step(loss=loss, work=BATCH // size)
     opt.zero_grad()
+    if args.compare:
+        compare_with_replica()
     time.sleep(0.05 * args.timed)
     if batches.state["step"] == 12 and args.event == "close":
         swarm.close()

@@ -106,7 +106,7 @@ def test_jobs_of_different_shapes_end_on_one_model_although_a_rank_is_killed(
 ) -> None:
     jobs = {"plain": start(processes, "plain", "--timed", *options)}
     processes.until(lambda: processes.events("plain", "round"))
-    arguments = ("--timed", *options, "--link", processes.events("plain", "start")[0]["link"])
+    arguments = ("--timed", "--compare", *options, "--link", processes.events("plain", "start")[0]["link"])
     jobs |= {shape: start(processes, shape, *arguments) for shape in ("ddp", "fsdp")}
     processes.until(lambda: all(processes.events(shape, kind) for shape in jobs for kind in ("exchange", "round")))
 
@@ -187,7 +187,7 @@ def test_a_pause_may_outlast_the_timeout_of_the_process_group(processes: Process
 def test_ranks_that_do_not_average_their_gradients_are_refused(processes: Processes) -> None:
     job = start(processes, "unsynchronized")
     assert all(job.wait())
-    assert all("different gradients" in job.log(rank) for rank in range(2))
+    assert all("must average their gradients" in job.log(rank) for rank in range(2))
     assert not processes.events("unsynchronized", "round")
 
 

@@ -100,7 +100,8 @@ class DataParallelGradients(GradientAccumulator):
 
     def accumulate(self, windows: NDArray[np.int64], share: float = 1.0, scale: float = 1.0) -> Tensor | None:
         """Accumulate the gradients of a batch across all ranks (see `GradientAccumulator.accumulate`)."""
-        self._copies.update_ranks(self._is_replaced)
+        state = self._copies.state
+        self._copies.update_ranks(state.model_tensors if self._is_replaced else state.weights)
         self._is_replaced = False
         parts = self._job.command(self._accumulate_part, torch.tensor(windows), share, scale)
         losses, names, memory_errors = zip(*parts, strict=True)
@@ -125,11 +126,11 @@ class DataParallelGradients(GradientAccumulator):
         return self._job.gather((None if loss is None else float(loss), names, ""))
 
     def _reduce(self, names: list[str]) -> None:
+        gradients = {}
         for name in names:
             weight = self._parameters[name]
-            weight.grad = (torch.zeros_like(weight) if weight.grad is None else weight.grad).contiguous()
-            dist.reduce(weight.grad, LEADER)
-        self._job.wait_for_collectives(self.backend.device)
+            gradients[name] = weight.grad = torch.zeros_like(weight) if weight.grad is None else weight.grad
+        self._copies.buckets.reduce(gradients)
 
 
 class Worker:
