@@ -108,6 +108,8 @@ class Optimizer(torch.optim.Optimizer):
         share_frozen: bool = True,
         buffers: BufferRoles | None = None,
     ) -> None:
+        if isinstance(swarm, Swarm) and find_rank()[1] > 1:
+            swarm.open()  # If only one rank's shard is refused, the others must be told why.
         check_supported(model, optimizer, buffers)
         state = state_of(model, roles=buffers)
         check_initialized(state)
