@@ -325,8 +325,7 @@ class Job:
 
     def _save_and_report(self, fault: BaseException) -> None:
         if self._group is not None and torch.cuda.is_available():
-            # A collective that never ends would block every later operation on the GPU, including the save.
-            threading.Thread(target=self._group.abort, name="abort", daemon=True).start()
+            _abort_collectives()
         saving = threading.Thread(target=self.on_fault, args=(fault,), name="closing", daemon=True)
         saving.start()
         saving.join(HEARTBEAT_S)
@@ -355,7 +354,16 @@ class RankFailure(Unreachable):
         self.problem = problem
 
 
-# PyTorch has no public way to read the following two values.
+# PyTorch has no public way to read the process groups, their sequence numbers and their timeouts.
+
+
+def _abort_collectives() -> None:
+    """Abort all process groups, since a collective that never ends blocks the GPU, and with it the save.
+
+    HSDP and optimizers have groups of their own. Each gets a thread, because NCCL's aborts may wait for each other.
+    """
+    for group in list(dist.distributed_c10d._world.pg_map):
+        threading.Thread(target=group.abort, name="abort", daemon=True).start()
 
 
 def _count_collectives(group: Any) -> int:
