@@ -200,7 +200,7 @@ def main(config: Config, on_event: Callable[[EventRecord], None], options: Mappi
         PeerError: If the peer cannot start or fails while running.
     """
     raise_file_limit()
-    with join_job() as job:
+    with join_job(config.device) as job:
         if job is not None and not job.is_leader:
             with activity(""):
                 Worker(job, config.device).run()

@@ -14,7 +14,7 @@ import os
 import secrets
 import signal
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from datetime import timedelta
@@ -78,6 +78,12 @@ def choose_rank_device(names: str, rank: int) -> str:
     if names in ("auto", "cuda") and torch.cuda.is_available():
         several = [f"cuda:{index}" for index in range(torch.cuda.device_count())]
     return several[local_rank % len(several)]
+
+
+def choose_collective_backend(devices: Collection[str]) -> str:
+    """Select the backend for the ranks' devices. PyTorch would choose NCCL if there is a GPU, even an unused one."""
+    are_gpus = all(each.startswith("cuda") for each in devices)
+    return "nccl" if are_gpus and dist.is_nccl_available() else "gloo"
 
 
 class DataParallelGradients(GradientAccumulator):
@@ -181,17 +187,24 @@ def distribute_gradients(job: Job, model: nn.Module, task: WorkerTask, backend: 
 
 
 @contextmanager
-def join_job(check: Callable[[], None] | None = None) -> Iterator[Job | None]:
-    """Connect to the ranks that torchrun's environment variables describe. Yields None if there are no others."""
+def join_job(device: str, check: Callable[[], None] | None = None) -> Iterator[Job | None]:
+    """Connect to the ranks that torchrun's environment variables describe. Yields None if there are no others.
+
+    `device` is the value of --device.
+    """
     if find_rank()[1] == 1:
         yield None
         return
     job = Job(check)
     try:
         # When torchrun restarts a job, its store still has the addresses of the previous processes.
-        prefix = job.lead("peer join", lambda _: secrets.token_hex())
+        prefix, backend = job.lead(
+            "peer join",
+            lambda devices: (secrets.token_hex(), choose_collective_backend(devices)),
+            choose_rank_device(device, job.rank),
+        )
         store = dist.PrefixStore(prefix, open_store(job.rank, TIMEOUT.total_seconds()))  # type: ignore[attr-defined]
-        dist.init_process_group(store=store, rank=job.rank, world_size=job.size, timeout=TIMEOUT)
+        dist.init_process_group(backend, store=store, rank=job.rank, world_size=job.size, timeout=TIMEOUT)
         yield job
     finally:
         job.close()
@@ -212,7 +225,7 @@ def launch_job(device: str, home: Path) -> Iterator[Job | None]:
 
     with ChildProcesses(home, max(1, core_count() // count)) as children:
         workers = list(_start_workers(children, device, count, home))
-        with join_job(check_workers) as job:
+        with join_job(device, check_workers) as job:
             yield job
 
 

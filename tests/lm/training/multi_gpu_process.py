@@ -83,8 +83,8 @@ def main() -> None:
     torch.set_num_threads(1)
     peer.lm.training.multi_gpu.TIMEOUT = timedelta(seconds=PAUSE_S - 5)
     causal_lm.build_model(TASK.config, seed=0)  # The imports must not count against that timeout.
-    with join_job() as job:
-        assert job is not None
+    with join_job("cpu") as job:
+        assert job is not None and torch.distributed.get_backend() == "gloo"
         if not job.is_leader:
             Worker(job, "cpu").run()
         lead(job)

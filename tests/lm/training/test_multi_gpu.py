@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from peer.lm.training.multi_gpu import choose_rank_device
+from peer.lm.training.multi_gpu import choose_collective_backend, choose_rank_device
 from tests.support.jobs import start_job
 from tests.support.process_swarm import Processes
 
@@ -36,3 +36,19 @@ def test_a_rank_uses_a_device_that_its_machine_has(
     if local_rank:
         monkeypatch.setenv("LOCAL_RANK", local_rank)
     assert choose_rank_device(names, rank=5) == device
+
+
+@pytest.mark.parametrize(
+    ("devices", "has_nccl", "backend"),
+    [
+        (["cuda:0", "cuda:1"], True, "nccl"),
+        (["cuda:0", "cuda:1"], False, "gloo"),
+        (["cpu", "cpu"], True, "gloo"),
+        (["cuda:0", "cpu"], True, "gloo"),
+    ],
+)
+def test_the_backend_suits_the_devices_of_all_ranks(
+    monkeypatch: pytest.MonkeyPatch, devices: list[str], has_nccl: bool, backend: str
+) -> None:
+    monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: has_nccl)
+    assert choose_collective_backend(devices) == backend
