@@ -75,8 +75,8 @@ class JobOptimizer(torch.optim.Optimizer):
         self._job.command(self._step, [_read_settings(group) for group in self.param_groups])
 
     def end_round(self, local_update: Callable[[Tensor], Tensor]) -> None:
-        """Call the method of the same name, if there is one. Only the leader can, since it has the anchor."""
-        if hasattr(self._inner, "end_round"):
+        """Call the method of the same name on the leader, which has the anchor, if it has whole weights too."""
+        if hasattr(self._inner, "end_round") and not self._ranks_state.is_sharded:
             self._ranks_state.adopt_leader()
             self._inner.end_round(local_update)
 

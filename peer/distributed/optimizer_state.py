@@ -66,6 +66,7 @@ class OptimizerState:
 
     Attributes:
         is_loaded: Set this on the leader after changing `slots`, which the next `scatter` then sends.
+        is_sharded: Whether the weights are DTensors.
     """
 
     def __init__(
@@ -77,7 +78,7 @@ class OptimizerState:
         self._inner = optimizer
         self._weights = weights
         self._whole_weights = whole_weights
-        self._is_sharded = any(map(is_dtensor, weights.values()))
+        self.is_sharded = any(map(is_dtensor, weights.values()))
         self._copy: dict[Tensor, dict[str, Any]] | None = defaultdict(dict)
         job.register(self._describe_ranks, self._send, self._receive)
 
@@ -105,7 +106,7 @@ class OptimizerState:
         ranks: list[dict[Key, Description]] = self._job.command(self._describe_ranks)
         common = {key: each for key, each in ranks[LEADER].items() if all(other.get(key) == each for other in ranks)}
         is_nested = any(_Slot.parse(slot).owner for slot, _ in common)
-        if not (self._is_sharded or is_nested) and all(len(each) == len(common) for each in ranks):
+        if not (self.is_sharded or is_nested) and all(len(each) == len(common) for each in ranks):
             self._copy = None
             return
         self._copy = defaultdict(dict)  # Two copies might not fit into memory.
@@ -122,7 +123,7 @@ class OptimizerState:
             values = self._read_slots()
             if self.is_divided:
                 self._store(values)
-            elif not self._is_sharded:
+            elif not self.is_sharded:
                 self._inner.state.clear()
                 self._copy = None
                 self._write_slots(values)
@@ -192,7 +193,7 @@ class OptimizerState:
         return torch.empty(like.shape, dtype=like.dtype, device=device)
 
     def _read_own(self) -> dict[Key, Any]:
-        found = {}
+        found: dict[Key, Any] = {}
         for owner, optimizer in _find_optimizers(self._inner).items():
             for name, weight in self._weights.items():
                 slots = optimizer.state.get(weight) or {}

@@ -58,7 +58,7 @@ class UpdateCheck:
         self._before = {}
         sizes = [len(each) for each in after.values()]
         for rank, updates in enumerate(ranks[1:], 1):
-            for name, own, other in zip(after, ranks[0].split(sizes), updates.split(sizes), strict=True):
+            for name, own, other in zip(after, torch.split(ranks[0], sizes), torch.split(updates, sizes), strict=True):
                 if (other - own).norm() > MAX_DIFFERENCE * own.norm() + ROUNDING * after[name].norm():
                     raise ConfigError(
                         f"ranks 0 and {rank} have updated '{name}' differently, so the work of rank {rank} would be "
