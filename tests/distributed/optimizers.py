@@ -25,7 +25,7 @@ class DividedMuon(torch.optim.Optimizer):
                 state = self.state[weight]
                 if not state:
                     state["momentum"] = torch.zeros_like(weight)
-                update = torch.atleast_2d(state["momentum"].lerp_(weight.grad, 1 - group["momentum"]))
+                update = state["momentum"].lerp_(weight.grad, 1 - group["momentum"]).view(len(weight), -1)
                 update = update / update.norm()
                 for _ in range(5):
                     update = 1.5 * update - 0.5 * update @ update.mT @ update

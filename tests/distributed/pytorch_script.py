@@ -281,6 +281,16 @@ def check_late_local_steps() -> None:
         train(model.module, opt, range(6))
 
 
+def check_failure_within_step() -> None:
+    model, inner = build("ddp", "muon")
+    with create_swarm("failure") as swarm:
+        opt = peer.Optimizer(swarm, model, inner)
+        train(model, opt, range(6))
+        if rank == 1:
+            inner.register_step_pre_hook(lambda *_: sys.exit("no memory"))
+        train(model, opt, range(1))
+
+
 def check_uninitialized() -> None:
     model, inner = build("fsdp")
     if rank == 1:

@@ -9,6 +9,8 @@ import pytest
 import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
+import peer
+from peer.replica.checkpoints import checkpoint
 from tests.support.jobs import RunningJob, start_job
 from tests.support.process_swarm import Processes
 
@@ -45,6 +47,14 @@ def test_optimizers_that_communicate_train_and_resume_exactly(processes: Process
 def test_non_finite_optimizer_states_are_repaired_on_all_ranks(processes: Processes) -> None:
     start(processes, "recovery").succeed()
     assert [each["source"] for each in processes.events("recovery", "state-decision")] == ["anchor"]
+
+
+def test_a_rank_that_fails_while_the_optimizer_communicates_is_named_and_the_job_saves(processes: Processes) -> None:
+    assert all(start(processes, "failure_within_step").wait())
+    assert "rank 1 has failed" in processes.events("failure", "stop")[0]["detail"]
+    home = processes.folder / "failure"
+    loaded = checkpoint.load(home, peer.Run.load(home / "run.toml").run_id)
+    assert loaded is not None and loaded.state.step == 6
 
 
 def test_a_step_has_one_collective_for_what_has_changed_whatever_the_number_of_tensors(processes: Processes) -> None:
