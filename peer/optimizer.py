@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -140,7 +141,8 @@ class Optimizer(torch.optim.Optimizer):
         if isinstance(optimizer, LoRDO):
             optimizer.update_interval = None  # Its bases now follow the local update of each round.
         components = swarm.node.components if is_leader else None
-        self._overwrites = OverwriteGuard(_find_wrapped(self._weights, optimizer), components and components.replica)
+        replica = components.replica if components else None
+        self._overwrites = OverwriteGuard(_find_wrapped(self._weights, optimizer), replica)
         self._notice_end()
         if is_leader:
             _warn_of_other_optimizers(self._weights, optimizer, swarm.run.outer)
@@ -205,11 +207,12 @@ class Optimizer(torch.optim.Optimizer):
         """End the run before its planned end, for example because the validation loss has stopped improving.
 
         On the organizer's peer, this method ends the run for all peers with the current round, as
-        ``peer run amend --finish-in 1`` does. On any other peer, it ends only this peer's loop and logs a warning. In
-        both cases, it blocks during the final averaging, and `finished` is True afterward. Call `finish` as usual.
+        ``peer run amend --finish-in 1`` does. On any other peer, or if that amendment cannot be made, it ends only
+        this peer's loop and logs a warning. In both cases, it blocks during the final averaging, and `finished` is True
+        afterward. Call `finish` as usual.
 
         Raises:
-            PeerError: If the peer has failed, or if the amendment cannot be saved.
+            PeerError: If the peer has failed.
         """
         with self._taking_over():
             end_run(self._swarm)
@@ -273,10 +276,19 @@ class Optimizer(torch.optim.Optimizer):
     def shard(self) -> int:
         """Index of the data shard that this peer should read, in ``range(Run.shards)``. It is not a rank.
 
-        Use it as a seed, or use `peer.ShardSampler`. The index can change during training if another peer is reading
-        the same shard.
+        To order a dataset, use `seed` or `peer.ShardSampler` instead. The index can change during training if another
+        peer is reading the same shard.
         """
         return self._stepper.shard
+
+    @property
+    def seed(self) -> int:
+        """A seed for the order of the data, which differs between peers, between ranks, and after a restart.
+
+        It changes with every step. Pass it to whatever draws the batches, once this optimizer has been created, as in
+        ``torch.manual_seed(opt.seed)``.
+        """
+        return derive_seed(self, 0) + find_rank()[0]
 
     @property
     def completed(self) -> float:
@@ -379,6 +391,15 @@ class Optimizer(torch.optim.Optimizer):
             self._final_tensors = {
                 name: each.detach().to("cpu", copy=True) for name, each in self._weights.items() if name not in wrapped
             }
+
+
+def derive_seed(opt: Optimizer, seed: int) -> int:
+    """Return a 31-bit seed that depends on `seed`, the peer's shard and its progress, but not on the rank.
+
+    A peer that has lost its disk counts its steps from 0 again, so the seed also depends on the round.
+    """
+    progress = opt.progress
+    return random.Random(f"{seed} {opt.shard} {progress.total_steps} {progress.round}").getrandbits(31)
 
 
 def _find_wrapped(weights: Tensors, optimizer: torch.optim.Optimizer) -> Tensors:

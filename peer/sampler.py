@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterator, Sized
 
 import torch
 
 from peer.distributed.rendezvous import find_rank
-from peer.optimizer import Optimizer
+from peer.optimizer import Optimizer, derive_seed
 
 
 class ShardSampler(torch.utils.data.Sampler[int]):
@@ -36,16 +35,7 @@ class ShardSampler(torch.utils.data.Sampler[int]):
     def __iter__(self) -> Iterator[int]:
         rank, _ = find_rank()
         generator = torch.Generator().manual_seed(derive_seed(self._opt, self._seed) + rank)
-        return iter(torch.randperm(len(self._dataset), generator=generator).tolist())
+        return iter(torch.randperm(len(self._dataset), generator=generator, device="cpu").tolist())
 
     def __len__(self) -> int:
         return len(self._dataset)
-
-
-def derive_seed(opt: Optimizer, seed: int) -> int:
-    """Return a 31-bit seed that depends on `seed`, the peer's shard and its progress, but not on the rank.
-
-    A peer that has lost its disk counts its steps from 0 again, so the seed also depends on the round.
-    """
-    progress = opt.progress
-    return random.Random(f"{seed} {opt.shard} {progress.total_steps} {progress.round}").getrandbits(31)

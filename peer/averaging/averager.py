@@ -332,7 +332,7 @@ class Averager:
             self._reserve(exchange, self._pacers.select(exchange.is_local).slice_bytes)
 
     def _make_offer(self, exchange: Exchange, is_relayed: bool = False) -> Offer | None:
-        """Return the offer, or None if other exchanges have taken all slices while this peer was dialing.
+        """Return the offer, or None if this peer has become busy while it was dialing.
 
         Slices are chosen only now, so that they are not blocked by a partner that is distant or unreachable.
         """
@@ -341,7 +341,8 @@ class Averager:
         exchange.revision = self._replica.status.revision
         free = self._open.free_slices(exchange.partner)
         quota = self._open.slice_quota(exchange.partner, [each for each in self._open if each is not exchange])
-        if not (count := min(1 + pacer.affordable_slices, pacer.max_offer(len(free), self._rtt_s), quota)):
+        count = min(1 + pacer.affordable_slices, pacer.max_offer(len(free), self._rtt_s), quota)
+        if not count or self._replica.status.is_starting:
             exchange.declined = BUSY
             return None
         # Only the first few free slices are reserved. If there are other peers, the offer nevertheless lists all free
@@ -359,6 +360,7 @@ class Averager:
             projections=exchange.projections,
             allowance_bits_per_s=pacer.allowance,
             summary=replace(self._replica.summary, fingerprint=None).to_wire(),
+            batches=self._replica.batches_hash,
         )
         if exchange.is_auxiliary:
             offer.one_bit = pacer.download_allowance >= ONE_BIT_RATIO * pacer.allowance
@@ -376,6 +378,7 @@ class Averager:
             is_free = set(answer.slices) <= set(self._open.free_slices(exchange.partner, except_for=[exchange]))
             protocol = self._begin(exchange, answer, offer.summary.work_weight, answer.work_weight)
             protocol.partner_work = protocol.parse_work(answer.counter)
+            self._observer.compare_batches(exchange.partner, answer.batches)
             self._pacers.select(exchange.is_local).record_offer(len(answer.slices))
             if not is_current:  # The partner has accepted a model that has been replaced or rolled back since.
                 exchange.abandon()
@@ -436,12 +439,14 @@ class Averager:
             round=own.round,
             compute_ms=self._compute_ms(len(slices)),
             work_weight=own.work_weight,
+            batches=self._replica.batches_hash,
             slices=slices,
             projections=choose_slices(offer.projections, self._find_projections(partner, len(slices)), len(slices)),
             swapped=should_swap(offer, self._pacers.select(is_local).allowance),
         )
         answer.one_bit = answer.swapped and admission.choose_one_bit(offer)
         protocol = self._begin(exchange, answer, own.work_weight, other.work_weight)
+        self._observer.compare_batches(partner, offer.batches)
         answer.counter.CopyFrom(protocol.own_work.to_wire())
         self._open.add(exchange)
         answer.retry_after_ms = int(1000 * admission.retry_after_s(partner, offer, None))
@@ -632,7 +637,8 @@ class Averager:
 
     def _compute_ms(self, slices: int) -> int:
         """Maximum time, in milliseconds, that this peer may spend computing without sending a message."""
-        return min(MAX_COMPUTE_MS, int(2000 * max(self._replica.status.step_s, slices * max(self._slice_s))) + 1000)
+        longest_s = max(self._replica.status.longest_step_s, slices * max(self._slice_s))
+        return min(MAX_COMPUTE_MS, int(2000 * longest_s) + 1000)
 
     def _reserve(self, exchange: Exchange, size_bytes: float) -> None:
         """Set the total cost of an exchange, and charge or refund the difference from its previous cost."""

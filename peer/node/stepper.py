@@ -15,6 +15,7 @@ from peer.errors import ConfigError
 from peer.net.records.summary import Stage
 from peer.node.node import Node
 from peer.node.schedule_check import ScheduleCheck
+from peer.replica.batch_fingerprint import BatchFingerprint
 from peer.replica.buffer_checks import ConstantBuffers
 from peer.replica.buffer_roles import BufferRoles
 from peer.replica.checkpoints import checkpoint
@@ -57,7 +58,7 @@ class Progress:
         steps: Number of inner steps taken in the current round.
         total_steps: Number of inner steps that this peer has taken in the run, including those before a restart.
         round_s: Duration of a round in seconds.
-        step_s: Typical duration of an inner step in seconds, or 0 before the first step.
+        step_s: Mean duration of an inner step in seconds, or 0 before the first step.
         work: The work of all peers that has reached this peer's model.
         budget: Total work after which the run ends, or None if there is no such limit.
         work_per_s: Throughput of this peer, in units of work per second.
@@ -130,6 +131,9 @@ class Stepper:
         self.replica = replica = Replica(node.run, state, optimizer, options.offload, peer_id=node.members.peer_id)
         replica.state_hooks.append(self._collect_extra_state)
         replica.load_hooks.append(self._repair_other_optimizers)
+        self._batches = BatchFingerprint(model)
+        replica.step_hooks.append(self._identify_batches)
+        node.pause_hooks.append(self._batches.stop)
         validator = Validator(replica, options.eval_fn, node.events.write, lambda: in_eval_mode(model), node.home.path)
         validator.private_eval_fn = options.private_eval_fn
         validator.observer = options.observer
@@ -142,7 +146,7 @@ class Stepper:
         self._schedule_check = ScheduleCheck(optimizer)
         self._has_stepped = False
         self.poll()
-        self._step_began_s = runtime.monotonic()
+        self._step_began_s = self._step_due_s = runtime.monotonic()
         self._wait_for_next_step()  # The swarm's speed is estimated from the first step, so it is throttled too.
         self._constant_buffers.check(replica.revision)  # Some buffers change only in the first forward pass.
 
@@ -160,23 +164,23 @@ class Stepper:
             if replica.clock.round_is_over and not self.finished:
                 with defer_interrupt():
                     self._end_round()
+        replica.throttle.record_step(runtime.monotonic() - self._step_began_s)
         self._wait_for_next_step()
         return result
 
     def _wait_for_next_step(self) -> None:
         """Apply the deltas that have arrived, and idle for as long as `peer.replica.step_throttling` demands."""
         replica = self.replica
-        busy_s = runtime.monotonic() - self._step_began_s
 
         def seconds_left() -> float:
-            min_step_s = replica.min_step_s(busy_s)
-            if not min_step_s or self._node.is_leaving or not replica.may_step:
+            if not replica.min_step_s or self._node.is_leaving or not replica.may_step:
                 return 0.0
-            return self._step_began_s + min_step_s - runtime.monotonic()
+            return self._step_due_s + replica.min_step_s - runtime.monotonic()
 
         replica.queue.serve_while(seconds_left)
         self.poll()
         self._step_began_s = runtime.monotonic()
+        self._step_due_s = replica.throttle.find_due_s(self._step_due_s + replica.min_step_s, self._step_began_s)
 
     @profiled("end_round")
     def _end_round(self) -> None:
@@ -273,6 +277,10 @@ class Stepper:
             self.check_unchanged()
             self._has_stepped = True
         self._schedule_check.check(self._registered.values())
+
+    def _identify_batches(self) -> None:
+        self._batches.count_step()
+        self.replica.batches_hash = self._batches.value
 
     def _repair_other_optimizers(self) -> None:
         for other in self._registered.values():
