@@ -14,7 +14,7 @@ import os
 import secrets
 import signal
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from datetime import timedelta
@@ -80,6 +80,12 @@ def choose_rank_device(names: str, rank: int) -> str:
     return several[local_rank % len(several)]
 
 
+def choose_collective_backend(devices: Collection[str]) -> str:
+    """Select the backend for the ranks' devices. PyTorch would choose NCCL if there is a GPU, even an unused one."""
+    are_gpus = all(each.startswith("cuda") for each in devices)
+    return "nccl" if are_gpus and dist.is_nccl_available() else "gloo"
+
+
 class DataParallelGradients(GradientAccumulator):
     """A `GradientAccumulator` that splits each batch across the ranks. Only the leader calls its public methods."""
 
@@ -100,7 +106,8 @@ class DataParallelGradients(GradientAccumulator):
 
     def accumulate(self, windows: NDArray[np.int64], share: float = 1.0, scale: float = 1.0) -> Tensor | None:
         """Accumulate the gradients of a batch across all ranks (see `GradientAccumulator.accumulate`)."""
-        self._copies.update_ranks(self._is_replaced)
+        state = self._copies.state
+        self._copies.update_ranks(state.model_tensors if self._is_replaced else state.weights)
         self._is_replaced = False
         parts = self._job.command(self._accumulate_part, torch.tensor(windows), share, scale)
         losses, names, memory_errors = zip(*parts, strict=True)
@@ -125,11 +132,11 @@ class DataParallelGradients(GradientAccumulator):
         return self._job.gather((None if loss is None else float(loss), names, ""))
 
     def _reduce(self, names: list[str]) -> None:
+        gradients = {}
         for name in names:
             weight = self._parameters[name]
-            weight.grad = (torch.zeros_like(weight) if weight.grad is None else weight.grad).contiguous()
-            dist.reduce(weight.grad, LEADER)
-        self._job.wait_for_collectives(self.backend.device)
+            gradients[name] = weight.grad = torch.zeros_like(weight) if weight.grad is None else weight.grad
+        self._copies.buckets.reduce(gradients)
 
 
 class Worker:
@@ -180,17 +187,24 @@ def distribute_gradients(job: Job, model: nn.Module, task: WorkerTask, backend: 
 
 
 @contextmanager
-def join_job(check: Callable[[], None] | None = None) -> Iterator[Job | None]:
-    """Connect to the ranks that torchrun's environment variables describe. Yields None if there are no others."""
+def join_job(device: str, check: Callable[[], None] | None = None) -> Iterator[Job | None]:
+    """Connect to the ranks that torchrun's environment variables describe. Yields None if there are no others.
+
+    `device` is the value of --device.
+    """
     if find_rank()[1] == 1:
         yield None
         return
     job = Job(check)
     try:
         # When torchrun restarts a job, its store still has the addresses of the previous processes.
-        prefix = job.lead("peer join", lambda _: secrets.token_hex())
+        prefix, backend = job.lead(
+            "peer join",
+            lambda devices: (secrets.token_hex(), choose_collective_backend(devices)),
+            choose_rank_device(device, job.rank),
+        )
         store = dist.PrefixStore(prefix, open_store(job.rank, TIMEOUT.total_seconds()))  # type: ignore[attr-defined]
-        dist.init_process_group(store=store, rank=job.rank, world_size=job.size, timeout=TIMEOUT)
+        dist.init_process_group(backend, store=store, rank=job.rank, world_size=job.size, timeout=TIMEOUT)
         yield job
     finally:
         job.close()
@@ -211,7 +225,7 @@ def launch_job(device: str, home: Path) -> Iterator[Job | None]:
 
     with ChildProcesses(home, max(1, core_count() // count)) as children:
         workers = list(_start_workers(children, device, count, home))
-        with join_job(check_workers) as job:
+        with join_job(device, check_workers) as job:
             yield job
 
 
