@@ -19,6 +19,7 @@ from peer.errors import ConfigError
 from peer.lordo import LoRDO
 from peer.node.stepper import Progress as Progress
 from peer.node.stepper import Stateful, Stepper, StepperOptions
+from peer.replica.batch_fingerprint import BatchFingerprint
 from peer.replica.buffer_checks import AveragedBuffers, BatchNormCheck
 from peer.replica.buffer_roles import BufferRoles as BufferRoles
 from peer.replica.model_checks import check_initialized, check_supported, is_sharded, local_tensor, make_contiguous
@@ -141,8 +142,11 @@ class Optimizer(torch.optim.Optimizer):
         if isinstance(optimizer, LoRDO):
             optimizer.update_interval = None  # Its bases now follow the local update of each round.
         components = swarm.node.components if is_leader else None
-        replica = components.replica if components else None
-        self._overwrites = OverwriteGuard(_find_wrapped(self._weights, optimizer), replica)
+        self._replica = components.replica if components else None
+        self._overwrites = OverwriteGuard(_find_wrapped(self._weights, optimizer), self._replica)
+        self._batches = BatchFingerprint(model)
+        if is_leader:
+            swarm.node.pause_hooks.append(self._batches.stop)
         self._notice_end()
         if is_leader:
             _warn_of_other_optimizers(self._weights, optimizer, swarm.run.outer)
@@ -182,6 +186,9 @@ class Optimizer(torch.optim.Optimizer):
             result = self._stepper.step(closure, *self._take_recorded(loss, work))
         if self._batch_norm is not None:
             self._batch_norm.check()
+        if self._replica is not None and not self.finished:
+            self._batches.count_step()
+            self._replica.record_batches(self._batches.value)
         if self._final_tensors is not None:
             copy_tensors(self._weights, self._final_tensors)
             if not self._has_warned:
@@ -230,6 +237,7 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             PeerError: If the peer has failed.
         """
+        self._batches.stop()
         with self._taking_over():
             return finish(self._swarm)
 

@@ -15,7 +15,6 @@ from peer.errors import ConfigError
 from peer.net.records.summary import Stage
 from peer.node.node import Node
 from peer.node.schedule_check import ScheduleCheck
-from peer.replica.batch_fingerprint import BatchFingerprint
 from peer.replica.buffer_checks import ConstantBuffers
 from peer.replica.buffer_roles import BufferRoles
 from peer.replica.checkpoints import checkpoint
@@ -131,9 +130,6 @@ class Stepper:
         self.replica = replica = Replica(node.run, state, optimizer, options.offload, peer_id=node.members.peer_id)
         replica.state_hooks.append(self._collect_extra_state)
         replica.load_hooks.append(self._repair_other_optimizers)
-        self._batches = BatchFingerprint(model)
-        replica.step_hooks.append(self._identify_batches)
-        node.pause_hooks.append(self._batches.stop)
         validator = Validator(replica, options.eval_fn, node.events.write, lambda: in_eval_mode(model), node.home.path)
         validator.private_eval_fn = options.private_eval_fn
         validator.observer = options.observer
@@ -208,11 +204,7 @@ class Stepper:
     @profiled("poll")
     def poll(self) -> None:
         """Run the node's commands until the peer may take a step or has left."""
-        try:
-            self._node.wait_for_turn()
-        finally:
-            if self.finished:  # The last step may have outlasted the node.
-                self._batches.stop()
+        self._node.wait_for_turn()
 
     def register_state(self, name: str, stateful: Stateful) -> None:
         """Restore an object from the checkpoint that has been loaded, and add it to all later ones."""
@@ -281,10 +273,6 @@ class Stepper:
             self.check_unchanged()
             self._has_stepped = True
         self._schedule_check.check(self._registered.values())
-
-    def _identify_batches(self) -> None:
-        self._batches.count_step()
-        self.replica.record_batches(self._batches.value)
 
     def _repair_other_optimizers(self) -> None:
         for other in self._registered.values():

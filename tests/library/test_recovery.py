@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.library.test_refusals import NAMES, RUN, Learner, regression_loss
+from tests.library.test_refusals import NAMES, RUN
+from tests.support.learner import Learner, regression_loss
 from tests.support.memory_swarm import MemorySwarm
 
 pytestmark = [pytest.mark.virtual, pytest.mark.slow]
