@@ -52,9 +52,10 @@ It is short, because the script may have failed: an exit hook cannot tell ``sys.
 
 LAST_STEP_TIMEOUT_S = 10.0
 WARNED_STEP_TIMEOUT_S = 120.0
-"""Time for which a job that has received a signal waits for the end of its step, to save the state of all ranks.
+"""Time for which a peer that has received a signal waits for the end of the script's step.
 
-Launchers usually kill a job after 30 seconds, whereas a warning from Slurm leaves minutes.
+If another thread applied a delta during the step, the backward pass would fail. A job also needs the state of all
+ranks. Launchers usually kill a job after 30 seconds, whereas a warning from Slurm leaves minutes.
 """
 
 _OPEN: dict[Swarm, int] = {}
@@ -376,6 +377,8 @@ class Swarm:
                     is_warning = number != signal.SIGTERM and "SLURM_JOB_ID" in os.environ
                     step_timeout_s = WARNED_STEP_TIMEOUT_S if is_warning else LAST_STEP_TIMEOUT_S
                     self.job.wait_closed(CHECKPOINT_GRACE_S if self._leader else step_timeout_s)
+                elif self._node is not None:
+                    self._node.wait_left(LAST_STEP_TIMEOUT_S)
                 self._leave()
                 if self.job is not None:
                     self.job.close()

@@ -625,6 +625,11 @@ class Node:
         """Ask the peer to leave the swarm. This method can be called from any thread."""
         self._call_soon(self.stopping.set)
 
+    def wait_left(self, timeout_s: float) -> None:
+        """Wait until the peer has left after `stop`, without running its commands in this thread."""
+        with suppress(TimeoutError):
+            self._stopped.exception(timeout_s)
+
     def close(self, error: BaseException | None) -> None:
         """Leave the swarm, save a checkpoint, and log the stop event.
 

@@ -73,6 +73,25 @@ def test_a_script_saves_its_last_step_and_ends(processes: Processes, script: str
     assert checkpoint_list.select(home, "latest").round == processes.events("ann", "round")[-1]["round"]
 
 
+LATE_DELTA = """
+signal.signal(signal.SIGTERM, lambda *_: None)  # as in a script that ends by itself
+model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
+opt = peer.Optimizer(swarm, model, torch.optim.SGD(model.parameters()))
+loss = model(torch.ones(2)).sum()
+delta = swarm.node.components.replica.queue.post(lambda: model[1].weight.detach().add_(1))
+signal.raise_signal(signal.SIGTERM)
+concurrent.futures.wait([delta], timeout=1)  # the rest of a slow forward pass
+loss.backward()
+opt.step()
+assert not opt.finish() and delta.done()
+"""
+
+
+def test_a_delta_is_not_applied_between_the_last_forward_and_backward_pass(processes: Processes) -> None:
+    processes.command = [sys.executable, "-P", "-c", f"import concurrent.futures{SWARM}{LATE_DELTA}"]
+    assert processes.start("ann", processes.folder / "ann").wait(600) == 0, processes.log("ann")
+
+
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2])
 def test_a_script_saves_when_its_terminal_is_closed_or_its_job_is_warned(processes: Processes, number: int) -> None:
     processes.command = [sys.executable, "-P", "-c", f"{SWARM}STEPS = 5{LOOP}"]
