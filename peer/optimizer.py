@@ -229,6 +229,8 @@ class Optimizer(torch.optim.Optimizer):
             PeerError: If the peer has failed.
         """
         with self._taking_over():
+            if self._final_tensors is not None:  # A rollout may have gone on after `poll` had ended the run.
+                copy_tensors(self._weights, self._final_tensors)
             return finish(self._swarm)
 
     def record(self, loss: Tensor | float | None = None, work: int | None = None) -> None:

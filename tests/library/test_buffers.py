@@ -117,6 +117,17 @@ def test_batch_norm_causes_one_warning_if_it_averages_the_statistics_of_differen
     assert sum("'1.running_mean'" in each and "GroupNorm" in each for each in messages) == count
 
 
+def test_finish_undoes_forward_passes_after_the_end_of_the_run(tmp_path: Path) -> None:
+    with open_swarm(tmp_path) as swarm:
+        opt = wrap(swarm, model := small_cnn(), None)
+        while not opt.finished:
+            take_step(model, opt, batch_loss(model, 0))
+        final = {name: each.clone() for name, each in model.state_dict().items() if each.is_floating_point()}
+        batch_loss(model, 1)  # the rest of a rollout, which updates the statistics
+        assert opt.finish()
+    torch.testing.assert_close({name: model.state_dict()[name] for name in final}, final, rtol=0, atol=0)
+
+
 # ---------------------------------------------------------------- mistakes
 
 
