@@ -76,7 +76,7 @@ class OverwriteGuard:
         raise ConfigError(
             f"'{name}' was overwritten between the creation of peer.Optimizer and the first step, which would undo the "
             "training of all peers at every start; load or initialize the weights before creating peer.Optimizer. "
-            "A peer resumes by itself"
+            "With accelerate, prepare only the model before load_state(). A peer resumes by itself"
         )
 
     def _accept(self, name: str) -> None:
