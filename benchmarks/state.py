@@ -372,7 +372,9 @@ def run_donor(millions: int, home: str, settings: dict[str, Any]) -> None:
         # Donors that are not ready must not join.
         stack.enter_context(patch("peer.statesync.sync.StateSync.poll", return_value=False))
         swarm = stack.enter_context(peer.Swarm(JOIN_RUN, home, organize=False, on_event=report, **settings))
-        replica = peer.Optimizer(swarm, model, torch.optim.SGD(model.parameters()))._replica
+        peer.Optimizer(swarm, model, torch.optim.SGD(model.parameters()))
+        assert swarm.node.components is not None
+        replica = swarm.node.components.replica
         while not Path(home, "ready").exists():
             time.sleep(SAMPLE_S)
         values += 1
