@@ -5,7 +5,8 @@ from __future__ import annotations
 from copy import deepcopy
 from typing import Any, SupportsIndex
 
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch import Tensor
+from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau, SequentialLR
 
 from peer.errors import ConfigError
 from peer.node.schedule_check import PLATEAU_PROBLEM
@@ -21,7 +22,8 @@ class Scheduler(LRScheduler):
 
     Args:
         opt: The optimizer whose run is followed.
-        scheduler: A scheduler of `opt` or of one of the script's other optimizers that has not been stepped yet.
+        scheduler: A scheduler of `opt` or of one of the script's other optimizers. It is first returned to its
+            beginning, so it does not matter whether a checkpoint has been loaded into it or into its optimizer.
         total_steps: The number of calls to ``scheduler.step()`` for which the schedule was designed.
 
     Raises:
@@ -47,10 +49,9 @@ class Scheduler(LRScheduler):
         self._scheduler = scheduler
         self._total_steps = total_steps
         self._position = 0
-        self._initial_state = deepcopy(scheduler.state_dict())
-        self._initial_lrs = [deepcopy(group["lr"]) for group in self.optimizer.param_groups]
         # Advancing before the optimizer's first step is intended here, so PyTorch must not warn about it.
         self.optimizer._opt_called = True  # type: ignore[attr-defined]
+        self.rewind()
         self.step()
 
     def step(self, epoch: int | None = None) -> None:
@@ -63,10 +64,14 @@ class Scheduler(LRScheduler):
             self._position += 1
 
     def rewind(self) -> None:
-        """Return the wrapped scheduler and the learning rates to where they were before it was wrapped."""
-        self._scheduler.load_state_dict(deepcopy(self._initial_state))
-        for group, lr in zip(self.optimizer.param_groups, self._initial_lrs, strict=True):
-            group["lr"] = deepcopy(lr)
+        """Return the wrapped scheduler and the learning rates to the beginning of the schedule.
+
+        Many schedulers compute the next learning rate from the present one, which a checkpoint may have restored.
+        """
+        for group in self.optimizer.param_groups:
+            initial_lr = group.get("initial_lr", group["lr"])
+            group["lr"] = group["lr"].fill_(initial_lr) if isinstance(group["lr"], Tensor) else initial_lr
+        _restart(self._scheduler, is_active=True)
         self._position = 0
 
     def get_last_lr(self) -> list[Any]:
@@ -92,6 +97,20 @@ class Scheduler(LRScheduler):
 def can_follow(scheduler: object) -> bool:
     """Return whether a scheduler depends only on the number of its steps."""
     return isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
+
+
+def _restart(scheduler: Any, is_active: bool) -> None:
+    """Leave a scheduler as its constructor does. Only an active one sets the learning rates."""
+    if isinstance(scheduler, SequentialLR | ChainedScheduler):
+        is_sequence = isinstance(scheduler, SequentialLR)
+        for number, part in enumerate(scheduler._schedulers):
+            _restart(part, is_active and not (is_sequence and number))
+        scheduler.last_epoch = 0 if is_active else -1
+        scheduler._last_lr = [deepcopy(group["lr"]) for group in scheduler.optimizer.param_groups]
+        return
+    scheduler.last_epoch = -1
+    if is_active:
+        scheduler._initial_step()
 
 
 def _explain_refusal(scheduler: object) -> str:

@@ -55,6 +55,40 @@ def test_a_schedule_is_stretched_over_the_run_and_continues_in_a_new_process(tmp
     assert not [each for each in messages if "peer.Scheduler" in each]
 
 
+def warm_up_and_decay(optimizer: optim.Optimizer) -> lr_scheduler.LRScheduler:
+    parts = [lr_scheduler.LinearLR(optimizer, 0.1, total_iters=4), lr_scheduler.CosineAnnealingLR(optimizer, 28)]
+    return lr_scheduler.SequentialLR(optimizer, parts, [4])
+
+
+@pytest.mark.parametrize("loads_scheduler", [False, True])
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        partial(lr_scheduler.CosineAnnealingLR, T_max=32),
+        partial(lr_scheduler.CosineAnnealingWarmRestarts, T_0=5, T_mult=2),
+        partial(lr_scheduler.StepLR, step_size=5),
+        partial(lr_scheduler.OneCycleLR, max_lr=0.1, total_steps=32),
+        warm_up_and_decay,
+        lambda each: lr_scheduler.ChainedScheduler(
+            [lr_scheduler.LinearLR(each), lr_scheduler.ExponentialLR(each, 0.9)]
+        ),
+    ],
+)
+def test_a_schedule_does_not_depend_on_the_checkpoint_that_the_script_has_loaded(
+    tmp_path: Path, schedule: Any, loads_scheduler: bool
+) -> None:
+    plain = optim.SGD(nn.Linear(2, 2).parameters(), lr=0.1)
+    earlier = schedule(plain)
+    expected = train(plain, earlier, 24)[::2]
+    opt = start(tmp_path)
+    opt.load_state_dict(plain.state_dict())
+    scheduler = schedule(opt)
+    if loads_scheduler:
+        scheduler.load_state_dict(earlier.state_dict())
+    assert train(opt, peer.Scheduler(opt, scheduler, total_steps=32), 12) == pytest.approx(expected)
+    opt.finish()
+
+
 class PositionalScheduler:
     """A linear decay with the interface of timm's schedulers, which are told their position in epochs and updates."""
 
