@@ -427,12 +427,22 @@ async def _find_peers(network: Network, run: Run) -> list[Member]:
     return [each for each in records if each.addresses and run.check_ticket(each.peer_id, each.ticket) is None]
 
 
+def _find_logged_peers(home: Home) -> set[str]:
+    """Return the ids of the partners and donors of the local peer, which its messages abbreviate."""
+    from peer.net.tickets import PEER_ID
+    from peer.system import event_log
+
+    named = {record.get(key) for record in event_log.read(home.events) for key in ("partner", "source")}
+    return {each for each in named if isinstance(each, str) and PEER_ID.fullmatch(each)}
+
+
 def _change_blocked(flags: dict[str, Any], peers: tuple[str, ...], is_blocked: bool, start_over: bool) -> None:
     from peer.run.organizer import own_peer_id, resolve_peer_id, with_blocked
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
         names = old.access.members if is_blocked else old.access.invited
         known = {*(each.peer_id for each in connected), *old.access.blocked, *old.access.invited}
+        known |= _find_logged_peers(home)
         ids = {resolve_peer_id(peer, known, names) for peer in peers}
         if is_blocked and own_peer_id(home) in ids:
             raise ConfigError(f"the local peer cannot be blocked; stop it instead, or run: peer pause{home.option}")

@@ -19,6 +19,7 @@ from click.testing import CliRunner
 from peer.cli.help import link_argument
 from peer.cli.run import command
 from peer.errors import ConfigError
+from peer.events import StateDecision
 from peer.lm.definition import Definition
 from peer.lm.manifest import Manifest
 from peer.net.identity import Identity
@@ -30,6 +31,7 @@ from peer.run.amendment import Amendment
 from peer.run.amendment_store import AmendmentStore
 from peer.run.organizer import resolve_peer_id
 from peer.system import files
+from peer.system.event_log import EventLog
 from peer.system.home import Home
 from tests.support.memory_swarm import CORPUS
 from tests.support.messages import collect_messages
@@ -122,6 +124,13 @@ def test_a_blocked_peer_is_refused_until_it_is_unblocked() -> None:
     assert allowed() == [True, False, True]
     run("unblock", BEN, "--run", "a.toml")
     assert allowed() == [True, True, True]
+
+
+def test_a_member_that_has_left_can_be_blocked_by_the_name_in_the_log(folder: Path) -> None:
+    run("new", "a.toml", "--model", "gpt-nano")
+    EventLog(Home(folder / "home").events).write(StateDecision(3, BEN, True, "more-work", ""))
+    run("block", BEN[:8], "--run", "a.toml")
+    assert allowed() == [True, False, True]
 
 
 def test_a_lost_access_list_is_only_replaced_on_request(folder: Path) -> None:
