@@ -317,7 +317,7 @@ class Ending:
         elif not self._replica.is_auxiliary:
             logger.info(
                 "the loop ended; running the final averaging until the other peers have finished too. To leave "
-                "instead, press Ctrl-C, or call swarm.stop() after the loop"
+                "instead, press Ctrl-C, or call swarm.close() in place of opt.finish() or opt.end_run()"
             )
 
     @property

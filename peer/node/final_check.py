@@ -46,8 +46,9 @@ class FinalCheck:
             # With non_iid, a model that has seen less of the other peers' data may fit this peer's data far better.
             is_ruined |= not self._replica.run.exchange.non_iid
             advice = (
-                f"Checkpoint 'best' (round {best.round}) has {best.validation.loss:.3f}; export it with: peer export "
-                f"OUT --checkpoint best{self._home.option} (in Python, load '{best.path / checkpoint_list.WEIGHTS}')"
+                f"Checkpoint 'best' (round {best.round}) has {best.validation.loss:.3f}. In your own script, load "
+                f"'{best.path / checkpoint_list.WEIGHTS}'; after `peer join`, export it with: peer export OUT "
+                f"--checkpoint best{self._home.option}"
             )
         else:
             advice = "No checkpoint here is much better; ask the others, and check the data and the learning rate"

@@ -75,7 +75,7 @@ def check_initialized(state: State) -> None:
     if names:
         raise ConfigError(
             f"'{names[0]}' contains NaN, infinity or huge values before any training; check the file from which it was "
-            f"loaded. {_AFTER_TO_EMPTY}"
+            f"loaded, which a peer does not need in order to resume. {_AFTER_TO_EMPTY}"
         )
 
 

@@ -281,7 +281,8 @@ class Replica:
         if clock.is_scheduled and clock.completed < MIN_SCHEDULED_SHARE:
             logger.warning(
                 f"the training loop has ended after {clock.completed:.1%} of the run and of its learning rate "
-                "schedule, so the model may be poorly trained; loop until opt.finished, and set the length with "
+                "schedule, so the model may be poorly trained; unless it has stopped early on purpose, loop until "
+                "opt.finished, and set the length with "
                 "Run(rounds=...) or Run(tokens=..., unit='steps')"
             )
         clock.set_following()

@@ -54,6 +54,10 @@ def make_images(count: int) -> TensorDataset:
 
 @torch.no_grad()
 def update_ema() -> None:
+    global revision
+    if revision != opt.progress.revision:  # 5. Checkpoints: the weights have been replaced
+        revision = opt.progress.revision
+        ema.load_state_dict(model.state_dict())
     for average, current in zip(ema.state_dict().values(), model.state_dict().values(), strict=True):
         average.copy_(average.lerp(current, 1 - EMA_DECAY) if average.is_floating_point() else current)
 
@@ -89,9 +93,7 @@ if args.resume:  # 5. Checkpoints: load before peer.Optimizer
 run = peer.Run("timm", rounds=10_000, round_seconds=2, tokens=args.steps, peers=args.peers)
 opt = peer.Optimizer(peer.Swarm(args.link or run, home=args.home), model, sgd)
 ema = deepcopy(model)  # 5. Checkpoints: copy after peer.Optimizer, which may have downloaded the swarm's model
-if args.resume:
-    ema.load_state_dict(checkpoint["state_dict_ema"])
-opt.register_state("ema", ema)  # 5. Checkpoints
+revision = opt.progress.revision
 loader = DataLoader(dataset, batch_size=32, sampler=peer.ShardSampler(opt, dataset), drop_last=True)  # 1. Data
 scheduler = CosineScheduler(opt, args.steps)
 num_updates = opt.progress.total_steps  # 5. Checkpoints

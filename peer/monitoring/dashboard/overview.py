@@ -73,7 +73,7 @@ def describe_activity(status: Status) -> tuple[str, str]:
             f"peer doctor{home}",
         ),
         "training": ("Training and averaging with other peers.", ""),
-        "finishing": (f"All rounds are complete, and the final exchanges have been running for {lasted}.", ""),
+        "finishing": (f"This peer has finished training, and its final exchanges have been running for {lasted}.", ""),
         "leaving": (f"Not training: saving a checkpoint and leaving the swarm for {lasted}.", ""),
         "serving": ("All rounds are complete. Serving the final model to other peers.", ""),
     }.get(status.state, ("", ""))
