@@ -246,7 +246,7 @@ class Replica:
     @property
     def _is_starting(self) -> bool:
         is_released = bool(self._last_allowed_round) and self.stage is Stage.TRAINING
-        return is_released and not (self.clock.step_s or self.is_auxiliary)
+        return is_released and not (self.clock.step_s or self.is_auxiliary or self.state.extra.get(WEIGHT_KEY))
 
     @property
     def _is_waiting(self) -> bool:

@@ -16,7 +16,7 @@ class ReplicaStatus(NamedTuple):
         revision: A counter that increases whenever the state is replaced or moved to another round. A delta or a
             command that was prepared for an earlier revision is outdated.
         busy_s: Mean duration of a step without the idle time that `peer.replica.step_throttling` adds.
-        is_starting: Whether the first step is under way. The replica has no work weight yet, so an exchange that began
+        is_starting: Whether the first step is under way, and there is no work weight yet. An exchange that began
             now would undo the steps that are taken before it reads the weights.
     """
 

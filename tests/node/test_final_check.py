@@ -69,7 +69,7 @@ async def test_a_final_model_that_is_far_worse_than_an_earlier_one_is_no_success
         stopped = fold(swarm.events("ann")).stopped
         assert (stopped is not None and stopped.detail == DEGRADED) == (verdict == "degraded")
     if verdict == "degraded" and has_eval_fn and early < late:
-        files = re.findall(r"--checkpoint best.*load '(.*)'", "\n".join(messages))
+        files = re.findall(r"load '(.*)'.*--checkpoint best", "\n".join(messages))
         assert [load_file(each)["weights/loss"].item() for each in files] == [early, early]
 
 
