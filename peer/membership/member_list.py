@@ -406,6 +406,11 @@ class MemberList:
         return self.amendments.check(peer_id)
 
     def is_possible(self, summary: StateSummary, written_s: float = math.inf) -> bool:
+        """Return whether a summary is believed. A signed start that lies in the future is wrong, and bounds nothing."""
+        is_start_wrong = self._run.start_s(self.amendment) > self.now() + CLOCK_SLACK_S
+        return is_start_wrong or self.fits_start(summary, written_s)
+
+    def fits_start(self, summary: StateSummary, written_s: float = math.inf) -> bool:
         """Return whether the time from the run's signed start until a summary was written allows its progress."""
         if not (start_s := self._run.start_s(self.amendment)):
             return True

@@ -502,7 +502,7 @@ class Node:
         """Make sure that the signed start allows the progress of the organizer's peer, and of those just ahead."""
         own = self._parts.replica.summary
         ahead = replace(own, round=own.round + self.run.exchange.max_lag + 1)
-        if not self.members.is_possible(ahead) and is_organizer(self.home, self.run):
+        if not self.members.fits_start(ahead) and is_organizer(self.home, self.run):
             needed_s = self.run.min_seconds(self.members.amendment, ahead.round, ahead.tokens)
             with suppress(ConfigError):  # The disk may be full.
                 await asyncio.to_thread(correct_start, self.home, self.run, self.members.now() - 2 * needed_s)

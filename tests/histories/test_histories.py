@@ -51,6 +51,7 @@ MENDED_SEEDS = {
     5523: "a restarted peer holds work of its own",
     5616: "a member measures its download until the run has ended",
     5769: "a script cannot sign the end of the run",
+    5957: "an organizer whose clock is ahead leaves before it has corrected the start",
 }
 
 MIN_APPLIED = {
