@@ -684,7 +684,8 @@ class Averager:
     @property
     def is_waiting_for_step(self) -> bool:
         """Whether exchanges are held up until the training loop takes its next step."""
-        return self._replica.status.is_stalled or bool(self._deltas.pending)
+        status = self._replica.status
+        return status.is_stalled or status.is_starting or bool(self._deltas.pending)
 
     @property
     def obstacle(self) -> str:
