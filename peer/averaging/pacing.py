@@ -356,10 +356,13 @@ class SweepTimer:
     def __init__(self, slices: int, now_s: float) -> None:
         self._slices = slices
         self._times_s = deque([now_s], maxlen=TIMED_SWEEPS * slices)
+        self._began_s = now_s  # when the slice before these was exchanged
 
     def record(self, slices: int, now_s: float) -> None:
         """Record a completed exchange."""
-        self._times_s.extend([now_s] * slices)
+        for _ in range(slices):
+            self._began_s = self._times_s[0]
+            self._times_s.append(now_s)
 
     def estimate(self, now_s: float, allowed_s: float, min_idle_s: float) -> float:
         """Return the duration of a sweep in seconds, or infinity if exchanges have stopped.
@@ -375,4 +378,5 @@ class SweepTimer:
         sweeps = len(self._times_s) / self._slices
         if now_s - last_s > max(min_idle_s, TIMED_SWEEPS * max(allowed_s, (last_s - first_s) / sweeps)):
             return math.inf
-        return max(allowed_s, (now_s - first_s) / sweeps)
+        # Right after several exchanges have ended at once, the time since the oldest slice alone would be too short.
+        return max(allowed_s, (last_s - self._began_s) / sweeps, (now_s - first_s) / sweeps)
