@@ -9,6 +9,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # when run as a script
+
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
