@@ -24,7 +24,7 @@ from peer.replica.scratch import Scratch
 from peer.replica.state import Tensors, is_out_of_memory
 
 MAX_BATCH = 2**21
-"""Maximum number of elements in a batch. The codec needs about 50 bytes of temporary memory per element."""
+"""Maximum number of elements in a batch. The codec needs about 20 bytes of temporary memory per element."""
 
 MAX_SAMPLE = 2**22
 """Maximum number of elements of a delta that are kept to measure its effect."""
@@ -67,7 +67,11 @@ class Batch:
 
     def gather(self, tensors: Mapping[str, Tensor]) -> Tensor:
         """Return a copy of the pieces, with one piece per row."""
-        return torch.stack([self.read_piece(at, tensors[each.name]).flatten() for at, each in enumerate(self.pieces)])
+        values = [self.read_piece(at, tensors[each.name]) for at, each in enumerate(self.pieces)]
+        rows = values[0].new_empty(self.shape)
+        for row, each in zip(rows.unbind(), values, strict=True):
+            row.view_as(each).copy_(each)
+        return rows
 
     def read_piece(self, index: int, tensor: Tensor) -> Tensor:
         """Return the values of a piece in its weight, or in the gradient of that weight."""
