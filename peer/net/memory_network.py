@@ -52,7 +52,8 @@ class MemoryHub:
     Args:
         now: Returns the hub's Unix time, which determines when records expire.
         counts_headers: If False, only the weights in a message use bandwidth and count as traffic. A tiny model then
-            behaves like a large one, for which offers, acknowledgments and records are negligible.
+            behaves like a large one, for which offers, acknowledgments and records are negligible. They do not
+            wait for the frames of other streams either, because a frame is a whole leg only in a tiny model.
         uses_keys: If True, a lookup reads a few keys and estimates the swarm's size, as in the real DHT. Otherwise, it
             finds all records.
     """
@@ -296,6 +297,8 @@ class MemoryNetwork:
         """Queue a message on both connections, and return when it starts to leave and when it has arrived."""
         own = self.connection
         other = receiver.connection
+        if not size_bytes:
+            return runtime.uptime(), runtime.uptime() + own.latency_s + other.latency_s
         start_s = max(runtime.uptime(), self._up_free_s)
         self._up_free_s = start_s + 8 * size_bytes / own.up_bits_per_s
         received_s = max(start_s, receiver._down_free_s) + 8 * size_bytes / other.down_bits_per_s
