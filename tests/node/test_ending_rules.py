@@ -56,8 +56,8 @@ async def test_silence_counts_only_while_this_peer_is_awake_and_reaches_the_publ
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("round", "is_one_model"), [(6, True), (7, False), (12, False)])
-async def test_a_final_model_is_binding_unless_this_peer_has_trained_far_past_it(
+@pytest.mark.parametrize(("round", "is_one_model"), [(6, True), (11, True), (12, False)])
+async def test_a_final_model_is_binding_unless_it_is_from_before_the_end_that_this_peer_has_reached(
     tmp_path: Path, round: int, is_one_model: bool
 ) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
