@@ -156,6 +156,7 @@ class SlicedModel:
         sizes: Number of elements in each tensor, keyed by name.
         parameters: Number of elements that are not running statistics.
         slice_bytes: Mean number of bytes that each peer uploads to exchange one slice.
+        one_bit_bytes: The same with `ONE_BIT_CODECS`, for the encoder's partner and for the encoder.
     """
 
     def __init__(self, shapes: Mapping[str, Sequence[int]], codec: str) -> None:
@@ -165,6 +166,8 @@ class SlicedModel:
         self.sizes = {name: math.prod(shape) for name, shape in shapes.items()}
         self.parameters = sum(size for name, size in self.sizes.items() if not is_statistic(name))
         self.slice_bytes = sum(self.layout(range(self.count)).leg_bytes) / 2 / self.count
+        sketch, encoded, reply = self.layout(range(self.count), is_one_bit=True).leg_bytes
+        self.one_bit_bytes = (sketch + reply) / self.count, encoded / self.count
 
     def layout(self, slices: Sequence[int], is_one_bit: bool = False) -> ExchangeLayout:
         """Return the layout of an exchange of the given slices, optionally with `ONE_BIT_CODECS`."""

@@ -104,9 +104,7 @@ def test_equal_weights_give_a_delta_of_exactly_zero(codec: str, scale: float) ->
     assert not any(each.any() for each in dense(delta, weights).values())
 
 
-@pytest.mark.parametrize(
-    ("is_one_bit", "bits", "levels"), [(False, (3, 2), (-3, -10, 3, 10)), (True, (4, 1), (-1, 1))]
-)
+@pytest.mark.parametrize(("is_one_bit", "bits", "levels"), [(False, (3, 2), (-3, -10, 3, 10)), (True, (4, 1), (-1, 1))])
 def test_the_legs_follow_their_definition(is_one_bit: bool, bits: tuple[int, int], levels: tuple[float, ...]) -> None:
     """The reference has an explicit rotation matrix, and reads each leg as one integer."""
     codec = (ONE_BIT_CODECS if is_one_bit else CODECS)["modulo"]
