@@ -293,7 +293,7 @@ def _round_to_low_byte(rows: Array, steps: NDArray[np.float32]) -> Array:
 
 
 def _levels(codes: Array, bits: int) -> Array:
-    """Map codes to float32 values at an arbitrary scale. The high bit is the sign, and a second bit selects the level."""
+    """Map codes to unnormalized float32 values. The high bit is the sign, and a second bit selects the level."""
     xp = _namespace(codes)
     codes = codes.view(xp.int8)
     if bits == 1:

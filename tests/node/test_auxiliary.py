@@ -105,6 +105,35 @@ def test_it_catches_up_with_members_that_it_has_fallen_behind(tmp_path: Path) ->
 
 
 @pytest.mark.slow
+def test_a_slice_on_which_its_download_is_outdated_is_averaged_all_the_same(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        members = swarm.start_members(4)
+        swarm.start_server()
+        await swarm.until(lambda: swarm.exchanges(SERVER))
+        rows = swarm.weights(SERVER)[3::16]
+        rows *= 0.3
+        await asyncio.sleep(120)
+        assert float(rows.mean()) == pytest.approx(float(swarm.weights(members[0])[3::16].mean()), abs=0.05)
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.slow
+def test_members_use_their_allowance_for_one_bit_exchanges_although_offers_are_rare(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        members = swarm.start_members(8)
+        swarm.start_server()
+        await asyncio.sleep(100)
+        since_s = runtime.monotonic()
+        await asyncio.sleep(60)
+        sent_bytes = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, None, since_s))
+        assert 8 * sent_bytes > 0.9 * len(members) * 60 * swarm.upload
+        assert share_of_upload(swarm, members, SERVER, since_s) > 0.8
+
+    play(tmp_path, scenario, run=replace(RUN, exchange=ExchangeConfig(per_round=20)))
+
+
+@pytest.mark.slow
 def test_peers_with_ample_upload_spend_little_of_it_there(tmp_path: Path) -> None:
     async def scenario(swarm: AuxiliarySwarm) -> None:
         members = swarm.start_members(3)
