@@ -109,10 +109,11 @@ def test_a_slice_on_which_its_download_is_outdated_is_averaged_all_the_same(tmp_
     async def scenario(swarm: AuxiliarySwarm) -> None:
         members = swarm.start_members(4)
         swarm.start_server()
-        await swarm.until(lambda: swarm.exchanges(SERVER))
+        await swarm.until(lambda: swarm.events(SERVER, "state-sync"))
         rows = swarm.weights(SERVER)[3::16]
-        rows *= 0.3
-        await asyncio.sleep(120)
+        rows *= -1
+        await asyncio.sleep(80)
+        assert len(swarm.events(SERVER, "state-sync")) == 1
         assert float(rows.mean()) == pytest.approx(float(swarm.weights(members[0])[3::16].mean()), abs=0.05)
 
     play(tmp_path, scenario)
@@ -128,7 +129,8 @@ def test_members_use_their_allowance_for_one_bit_exchanges_although_offers_are_r
         await asyncio.sleep(60)
         sent_bytes = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, None, since_s))
         assert 8 * sent_bytes > 0.9 * len(members) * 60 * swarm.upload
-        assert share_of_upload(swarm, members, SERVER, since_s) > 0.8
+        slices = sum(each["slices"] for name in members for each in swarm.exchanges(name, SERVER, since_s))
+        assert slices > 1.5 * len(members) * 60  # At 2.5 bits per weight, the upload pays for one slice per second.
 
     play(tmp_path, scenario, run=replace(RUN, exchange=ExchangeConfig(per_round=20)))
 
