@@ -82,7 +82,6 @@ class Gate:
         if revision != self._revision:
             self._revision = revision
             self._outcomes.clear()
-            self._moved_from = None
         if absent:
             self._recent = deque((each for each in self._recent if each not in absent), RECENT_EXCHANGES)
 

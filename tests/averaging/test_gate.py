@@ -137,3 +137,10 @@ def test_weights_are_frozen_if_a_delta_has_not_changed_them(movement: float, che
         gate.record_movement(Checksum(5, round), movement)
         gate.advance(round + FROZEN_ROUNDS, 0, set())  # A step can outlast several rounds.
     assert gate.is_frozen(Checksum(checksum, FROZEN_ROUNDS)) == is_frozen
+
+
+def test_a_download_that_leaves_frozen_weights_unchanged_does_not_clear_them() -> None:
+    gate = gate_with()
+    gate.record_movement(Checksum(7, round=1), 0.1)
+    gate.advance(9, revision=1, absent=set())
+    assert gate.is_frozen(Checksum(7, round=9)) and not gate.is_frozen(Checksum(8, round=9))
