@@ -130,7 +130,7 @@ def test_members_use_their_allowance_for_one_bit_exchanges_although_offers_are_r
         sent_bytes = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, None, since_s))
         assert 8 * sent_bytes > 0.9 * len(members) * 60 * swarm.upload
         slices = sum(each["slices"] for name in members for each in swarm.exchanges(name, SERVER, since_s))
-        assert slices > 1.5 * len(members) * 60  # At 2.5 bits per weight, the upload pays for one slice per second.
+        assert slices > 0.85 * LIMITED_SHARE * 2.5 * len(members) * 60  # The upload pays for 2.5 slices per second.
 
     play(tmp_path, scenario, run=replace(RUN, exchange=ExchangeConfig(per_round=20)))
 

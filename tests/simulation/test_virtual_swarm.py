@@ -60,7 +60,7 @@ def test_a_tiny_model_uses_the_upload_that_its_sweeps_pay_for(make_swarm: MakeSw
     swarm = make_swarm(make_world(experiment, experiment.load_links()))
     swarm.simulate_round(7)
     sweeps = [8 * peer.sent_bytes / experiment.sweep_bits for peer in swarm.world.peers]
-    assert sum(sweeps) / len(sweeps) == pytest.approx(18, rel=0.1)
+    assert sum(sweeps) / len(sweeps) == pytest.approx(18, rel=0.03)
 
 
 def test_a_peer_whose_steps_overshoot_the_round_does_not_fall_behind(make_swarm: MakeSwarm) -> None:
