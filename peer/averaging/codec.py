@@ -24,7 +24,6 @@ import hashlib
 import math
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import count
 from typing import Any, Protocol
 
 import numpy as np
@@ -344,7 +343,11 @@ def rotated_size(size: int) -> int:
 
     Other lengths take several times as long to transform. Above 2,048 elements, the padding is below 5%.
     """
-    return next(each for each in count(size + size % 2, 2) if pow(2 * 3 * 5 * 7, each.bit_length(), each) == 0)
+    odd = [1]
+    for prime in (3, 5, 7):
+        multiples = [each * prime**power for each in odd for power in range(size.bit_length())]
+        odd = [each for each in multiples if each <= size]
+    return min((each << max(1, ((size - 1) // each).bit_length()) for each in odd), default=0)
 
 
 def _rotate(rows: Tensor, seed: bytes) -> Array:

@@ -191,6 +191,7 @@ def test_pieces_are_padded_to_the_next_even_length_without_large_prime_factors()
     for shorter, length in pairwise(lengths):
         assert rotated_size(shorter + 1) == rotated_size(length) == length
         assert shorter < 2048 or length < 1.05 * shorter
+    assert rotated_size(10**12 - 1) == 10**12  # Estimates treat a whole model as one piece.
 
 
 @pytest.mark.parametrize(("value", "reason"), [(-1.0, "malformed"), (math.nan, "non-finite"), (math.inf, "non-finite")])
