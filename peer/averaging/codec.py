@@ -404,8 +404,8 @@ def _project(flipped: Array, size: int, seed: bytes) -> NDArray[np.float32]:
     sums = flipped[:, : length - rest].reshape(pieces, -1, buckets).sum(1)
     sums[:, :rest] += flipped[:, length - rest :]
     signs = _hash_signs(SKETCH_SIZE * SKETCH_BUCKETS, b"sketch" + seed).reshape(SKETCH_SIZE, -1)[:, :buckets]
-    projections: NDArray[np.float32] = np.einsum("pb,sb->ps", _to_host(sums) / math.sqrt(length), signs)
-    return _check_finite(projections)
+    products = (sums / math.sqrt(length))[:, None] * _to_device(signs, _as_tensor(sums).device)
+    return _check_finite(_to_host(products.sum(2)))
 
 
 # ------------------------------------------------------------------ bytes
