@@ -244,12 +244,12 @@ def test_it_takes_on_no_more_than_its_cpu_allows(tmp_path: Path) -> None:
         """Return the mean number of open exchanges of a server whose jobs take seconds."""
         members = swarm.start_members(4)
         swarm.start_server(max_jobs=max_jobs)
-        await asyncio.sleep(15)
+        await asyncio.sleep(45)  # During its warm-up, exchanges cannot share a slice.
         swarm.peers[SERVER].process.max_job_s = 6.0
         await asyncio.sleep(60)
-        used = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, since_s=25))
+        used = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, since_s=55))
         assert 8 * used / 50 > 0.85 * len(members) * swarm.upload  # What it declines goes to the neighbors.
-        return float(sum(each["seconds"] for each in swarm.exchanges(SERVER, since_s=25)) / 50)
+        return float(sum(each["seconds"] for each in swarm.exchanges(SERVER, since_s=55)) / 50)
 
     limited, unlimited = (play(tmp_path / str(each), partial(count_open, max_jobs=each)) for each in (2, 1000))
     assert 2 < limited < 0.6 * unlimited  # An open exchange may also be waiting for the network.
