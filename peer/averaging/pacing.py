@@ -279,15 +279,11 @@ class Pacer:
         needed_bytes = max(0.0, self.slice_bytes - self._credit_bytes(is_early))
         return max(0.0, needed_bytes - self._balance_bytes) / self._bytes_in(1.0)
 
-    def record_offer(self, accepted_slices: int = 0, is_auxiliary: bool = False) -> None:
-        """Postpone the next offer. Call this method when an offer is made, and again if it is accepted.
-
-        The interval leaves room for answering one offer per offer made. An auxiliary peer makes none in return, so the
-        wait after an exchange with it is half as long.
-        """
+    def record_offer(self, accepted_slices: int = 0) -> None:
+        """Postpone the next offer. Call this method when an offer is made, and again if it is accepted."""
         wait_s = self._interval_s / OFFERS_PER_INTERVAL
         if accepted_slices:
-            wait_s = max(self._interval_s, accepted_slices * self._useful_slice_s) / (2 if is_auxiliary else 1)
+            wait_s = max(self._interval_s, accepted_slices * self._useful_slice_s)
         self._next_offer_s = self._now_s + wait_s
 
     def spend(self, size_bytes: float) -> None:
@@ -360,13 +356,10 @@ class SweepTimer:
     def __init__(self, slices: int, now_s: float) -> None:
         self._slices = slices
         self._times_s = deque([now_s], maxlen=TIMED_SWEEPS * slices)
-        self._began_s = now_s  # when the slice before these was exchanged
 
     def record(self, slices: int, now_s: float) -> None:
         """Record a completed exchange."""
-        for _ in range(slices):
-            self._began_s = self._times_s[0]
-            self._times_s.append(now_s)
+        self._times_s.extend([now_s] * slices)
 
     def estimate(self, now_s: float, allowed_s: float, min_idle_s: float) -> float:
         """Return the duration of a sweep in seconds, or infinity if exchanges have stopped.
@@ -382,5 +375,4 @@ class SweepTimer:
         sweeps = len(self._times_s) / self._slices
         if now_s - last_s > max(min_idle_s, TIMED_SWEEPS * max(allowed_s, (last_s - first_s) / sweeps)):
             return math.inf
-        # Right after several exchanges have ended at once, the time since the oldest slice alone would be too short.
-        return max(allowed_s, (last_s - self._began_s) / sweeps, (now_s - first_s) / sweeps)
+        return max(allowed_s, (now_s - first_s) / sweeps)

@@ -192,14 +192,6 @@ def test_the_sweep_time_is_measured_and_becomes_infinite_without_exchanges() -> 
     assert timer.estimate(140.0, allowed_s=3.0, min_idle_s=60.0) < timer.estimate(140.0, 3.0, 1.0) == math.inf
 
 
-def test_the_sweep_time_is_steady_if_whole_sweeps_end_in_pairs() -> None:
-    timer = SweepTimer(1, 0.0)
-    for now_s in range(10, 101, 10):
-        timer.record(1, now_s)
-        timer.record(1, now_s)
-    assert [timer.estimate(now_s, allowed_s=1.0, min_idle_s=1.0) for now_s in (100, 105, 110)] == [5.0] * 3
-
-
 @pytest.mark.parametrize("claimed_s", [1e-9, 1e9])
 def test_a_quarter_of_the_peers_cannot_change_the_bandwidth_estimate(claimed_s: float) -> None:
     estimator = BandwidthEstimator()

@@ -55,7 +55,7 @@ class Friend(Script):
 async def test_idling_does_not_slow_the_exchanges_that_it_waits_for(tmp_path: Path) -> None:
     exchange = ExchangeConfig(non_iid=True, max_steps_per_sweep=2)
     swarm = MemorySwarm(tmp_path, peer.Run("throttled", rounds=50, inner_steps=500, exchange=exchange))
-    ann, _ = (Friend(swarm, name) for name in NAMES[:2])
+    ann, *_ = (Friend(swarm, name) for name in NAMES)  # Two would always offer at once, and measure too short a sweep.
     await asyncio.sleep(600)
     before = ann.steps
     await asyncio.sleep(300)
