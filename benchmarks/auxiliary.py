@@ -7,12 +7,15 @@ fast as it can, but only pretends to train. The CPU time is that of the whole pr
 
 from __future__ import annotations
 
+import json
+import os
 import subprocess
 import sys
 import time
 from argparse import ArgumentParser, Namespace
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
@@ -22,7 +25,7 @@ import torch
 from torch import nn
 
 import peer
-from benchmarks.harness import PEER, ROOT, BenchmarkError, Report, appoint_auxiliary, log, run_benchmark
+from benchmarks.harness import PEER, ROOT, BenchmarkError, Report, appoint_auxiliary, check_out, log, run_benchmark
 from peer.averaging.matchmaker import LIMITED_SHARE
 from peer.averaging.pacing import UPLOAD_SHARE
 from peer.averaging.slices import MAX_SLICES
@@ -39,9 +42,11 @@ UPLINK_BITS_PER_S = 5e6
 
 COLUMNS = {
     "model": ("model", ""),
+    "version": ("version", ""),
     "sweeps": ("sweeps", ".1f"),
     "CPU seconds": ("cpu_s", ".0f"),
     "million weights per CPU second": ("throughput", ".1f"),
+    "relative to the baseline": ("ratio", ".1f"),
     "peak memory, GB": ("memory_gb", ".1f"),
     "members at 5 Mbit/s per core": ("members", ".1f"),
 }
@@ -52,11 +57,13 @@ def main() -> None:
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--model", default="gpt-125m", help="(default: %(default)s)")
     parser.add_argument("--sweeps", type=float, default=2.0, help="length of the measurement (default: %(default)s)")
+    parser.add_argument("--baseline", metavar="COMMIT", help="also measure this commit; 0.8.0 is 0423c875")
     run_benchmark(parser, measure)
 
 
 def measure(options: Namespace, folder: Path) -> Report:
-    """Return one row."""
+    """Return one row for each version."""
+    baseline = [_measure_baseline(options, folder)] if options.baseline else []
     preset = Manifest.preset(options.model)
     shapes = [each.shape for each in causal_lm.trained_parameters(causal_lm.build_on_meta(preset.config)).values()]
     model = nn.ParameterList(0.02 * torch.randn(shape) for shape in shapes)
@@ -78,7 +85,28 @@ def measure(options: Namespace, folder: Path) -> Report:
     member_per_s = LIMITED_SHARE * UPLOAD_SHARE * UPLINK_BITS_PER_S * weights / sent_bits
     row = {"model": options.model, "sweeps": slices / MAX_SLICES, "cpu_s": cpu_s, "memory_gb": peak_bytes / 1e9}
     row |= {"throughput": weights / cpu_s / 1e6, "members": weights / cpu_s / member_per_s}
-    return Report(f"an auxiliary peer; a member uploads {sent_bits / weights:.2f} bits per weight", COLUMNS, [row])
+    row |= {"version": "current", "ratio": row["throughput"] / baseline[0]["throughput"] if baseline else None}
+    title = f"an auxiliary peer; a member uploads {sent_bits / weights:.2f} bits per weight"
+    return Report(title, COLUMNS, [*baseline, row])
+
+
+def _measure_baseline(options: Namespace, folder: Path) -> dict[str, Any]:
+    """Run the baseline's own copy of this benchmark, since its server needs a member of the same version."""
+    tree = check_out(options.baseline, folder.resolve() / "baseline")
+    command = [
+        sys.executable,
+        "benchmarks/auxiliary.py",
+        "--json",
+        "--model",
+        options.model,
+        "--sweeps",
+        options.sweeps,
+    ]
+    env = os.environ | {"PYTHONPATH": str(tree)}
+    ended = subprocess.run(list(map(str, command)), cwd=tree, env=env, stdout=subprocess.PIPE)
+    if ended.returncode:
+        raise BenchmarkError(f"the benchmark of {options.baseline} has failed")
+    return dict(json.loads(ended.stdout)["rows"][-1], version=options.baseline)
 
 
 def _exchange(

@@ -119,6 +119,17 @@ def log(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
+def check_out(commit: str, folder: Path) -> Path:
+    """Copy the repository as of a commit into a new folder, and return it. It is ready to be put on PYTHONPATH."""
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE)
+    if archive.returncode:
+        raise BenchmarkError(f"cannot check out {commit}; run this in a clone with the whole history")
+    folder.mkdir(parents=True)
+    subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
+    (folder / "cli").rename(folder / "peer" / "cli")  # as in an installation
+    return folder
+
+
 def describe_machine() -> dict[str, Any]:
     """Return the machine properties that affect the results."""
     return {

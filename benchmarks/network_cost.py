@@ -19,7 +19,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
-from benchmarks.harness import ROOT, BenchmarkError, Report, log, run_benchmark
+from benchmarks.harness import ROOT, BenchmarkError, Report, check_out, log, run_benchmark
 from benchmarks.upload import share_within
 from tests.wan import Line, Lines, Wan
 from tests.wan.programs import DRAIN, FLOOD
@@ -80,16 +80,6 @@ def measure(options: Namespace, folder: Path) -> Report:
         if options.baseline:
             rows[-1]["cpu_ratio"] = rows[-1]["cpu_ms_per_mb"] / rows[-2]["cpu_ms_per_mb"]
     return Report(f"two peers without a codec, at a round-trip time of {RTT_MS} ms", COLUMNS, rows)
-
-
-def check_out(commit: str, folder: Path) -> Path:
-    """Copy the package as of a commit into a new folder, and return that folder."""
-    archive = subprocess.run(["git", "archive", commit, "peer"], cwd=ROOT, stdout=subprocess.PIPE)
-    if archive.returncode:
-        raise BenchmarkError(f"cannot check out {commit}; run this in a clone with the whole history")
-    folder.mkdir(parents=True)
-    subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
-    return folder
 
 
 def connect_hosts(mbit: int) -> Wan:

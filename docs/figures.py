@@ -352,6 +352,7 @@ def attacks(report: Result) -> str:
         "**The promise does not cover these:**",
         markdown({"attack": ("attack", ""), **columns}, [row for row in rows if not row["is_fault"]]),
         wrap(f"The backdoor lowers the loss on its text from {healthy['backdoor']:.2f} to {backdoor['backdoor']:.2f}."),
+        remarks(report),
     )
 
 

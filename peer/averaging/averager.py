@@ -379,7 +379,7 @@ class Averager:
             protocol = self._begin(exchange, answer, offer.summary.work_weight, answer.work_weight)
             protocol.partner_work = protocol.parse_work(answer.counter)
             self._observer.compare_batches(exchange.partner, answer.batches)
-            self._pacers.select(exchange.is_local).record_offer(len(answer.slices))
+            self._pacers.select(exchange.is_local).record_offer(len(answer.slices), exchange.is_auxiliary)
             if not is_current:  # The partner has accepted a model that has been replaced or rolled back since.
                 exchange.abandon()
             elif not is_free:  # Another offer has taken the slices in the meantime.
@@ -488,8 +488,11 @@ class Averager:
         exchange.sweeps = sum(layout.parameters.values()) / max(1, self._model.parameters)
         # If a model starts from zeros, healthy peers can be as far apart as their weights are large.
         if not self._run.exchange.non_iid and any(self._replica.status.origin):
-            ratio = 1.0 if exchange.is_auxiliary or self._replica.is_auxiliary else weight / bound_weight(own_weight)
-            exchange.max_divergence = self.gate.max_divergence(exchange.partner, layout.parameters, ratio)
+            ratio = 1.0 if self._replica.is_auxiliary else weight / bound_weight(own_weight)
+            if exchange.is_auxiliary:  # It is not ahead if it is heavier, but it is still catching up if it is lighter.
+                ratio = min(1.0, ratio)
+            usual = self._stats.divergence.median or 0.0
+            exchange.max_divergence = self.gate.max_divergence(exchange.partner, layout.parameters, ratio, usual)
         exchange.projections = groups = list(answer.projections)
         layout = ExchangeLayout([*layout.batches, *self._projected.batches(groups, self._replica.bases.current)])
         is_initiator = exchange.role == "initiator"
@@ -499,7 +502,8 @@ class Averager:
         exchange.protocol.own_work = self._replica.state.counter.select(slices, self._model.count)
         exchange.protocol.parse_work = partial(parse_partner_work, self._members, exchange.protocol.own_work)
         exchange.is_encoder = exchange.protocol.is_encoder
-        slice_bytes = self._model.slice_bytes + len(groups) / len(slices) * self._projected.group_bytes
+        slice_bytes = self._model.one_bit_bytes[exchange.is_encoder] if answer.one_bit else self._model.slice_bytes
+        slice_bytes += len(groups) / len(slices) * self._projected.group_bytes
         self._pacers.select(exchange.is_local).record_cost(slice_bytes, len(slices))
         self._reserve(exchange, len(slices) * slice_bytes)
         self._open.hold(exchange)

@@ -14,7 +14,8 @@ device of the weights. Only the encoded bytes pass through the host.
 
 The arithmetic uses only functions that NumPy and PyTorch have in common, from a namespace `xp` as in the array API
 standard. On the CPU it runs in NumPy, which has a much lower overhead per call than PyTorch. For small pieces, that
-overhead is most of the cost.
+overhead is most of the cost. For large pieces, it is the traffic to memory, so floats are changed in place, and reduced
+to bytes as early as possible. There is no matrix product on the device, whose precision a script may have lowered.
 """
 
 from __future__ import annotations
@@ -116,6 +117,9 @@ class ValuesCodec(Float32Codec):
 SKETCH_SIZE = 16
 """Number of values per piece from which the standard deviation σ of the difference is estimated."""
 
+SKETCH_BUCKETS = 251
+"""Number of sums to which a piece is reduced first. It is prime, so that a column of a matrix reaches many of them."""
+
 SKETCH_MAX = 2**15 - 1
 MIN_SCALE = np.finfo(np.float32).tiny
 
@@ -128,9 +132,12 @@ MIN_COHERENCE = 0.2
 A lower value means that the grid was more than twice too fine, so the residues say little about the difference.
 """
 
-OUTER_LEVEL = 1.510 / 0.4528
+POSTERIOR_SAMPLE = 2048
+"""Minimum number of values per piece for which the posterior mean is computed. They calibrate the codes of the rest."""
+
+INNER_LEVEL, OUTER_LEVEL = 3, 10
 THRESHOLD = 0.9816
-"""Ratio of the levels and decision threshold of the optimal 2-bit quantizer for a unit normal (Max, 1960)."""
+"""Relative levels, and decision threshold, of the optimal 2-bit quantizer for a unit normal (Max, 1960)."""
 
 
 @dataclass(frozen=True)
@@ -142,7 +149,7 @@ class ModuloCodec:
 
         rotation    Both sides apply the same random orthogonal map to each piece. The rotated difference is close to
                     normal even if the original has heavy tails.
-        leg 1       A few rotated values of b, from which the encoder estimates σ.
+        leg 1       A few random projections of b, from which the encoder estimates σ.
         leg 2       round(a / step) mod 8, where step = 0.95 σ.
         leg 3       The posterior mean of a − b, quantized to 2 bits, and the norm that minimizes the squared error.
 
@@ -164,14 +171,14 @@ class ModuloCodec:
     def leg_bytes(self, shape: Shape) -> tuple[int, int, int]:
         """Return the exact size of each leg in bytes. Each leg starts with one float32 per piece."""
         pieces, size = shape
-        groups = math.ceil(pieces * size / 8)
+        groups = math.ceil(pieces * rotated_size(size) / 8)
         sketch_bytes = 2 * pieces * min(size, SKETCH_SIZE)
         return 4 * pieces + sketch_bytes, 4 * pieces + self.encode_bits * groups, 4 * pieces + self.reply_bits * groups
 
     @np.errstate(all="ignore")
     def sketch(self, b: Tensor, seed: bytes) -> bytes:
-        """Return a scale for each piece, followed by a sample of the rotated values as int16."""
-        sample = _sample(_rotate(b, seed), seed, b.device)  # (pieces, SKETCH_SIZE)
+        """Return a scale for each piece, followed by its random projections as int16."""
+        sample = _project(_flip_signs(b, seed), b.shape[1], seed)  # (pieces, SKETCH_SIZE)
         scales = np.maximum(np.abs(sample).max(1, keepdims=True) / np.float32(SKETCH_MAX), MIN_SCALE)
         rounded: NDArray[np.int16] = np.rint(sample / scales.astype(np.float64)).astype("<i2")
         return _write_floats(scales) + rounded.tobytes()
@@ -183,42 +190,50 @@ class ModuloCodec:
         The step is 0 if the sketch shows no difference between the two peers' copies of a piece.
         """
         pieces = a.shape[0]
-        device = a.device
         scales, payload = _split_header(sketch, pieces)
-        rotated = _rotate(a, seed)
+        flipped = _flip_signs(a, seed)
         theirs = np.frombuffer(payload, "<i2").reshape(pieces, -1)
         # Rounding both samples to the same grid makes the difference exactly zero if the weights are equal.
         scales = np.maximum(scales, MIN_SCALE).astype(np.float64)
-        difference = (np.rint(_sample(rotated, seed, device) / scales) - theirs) * scales
+        difference = (np.rint(_project(flipped, a.shape[1], seed) / scales) - theirs) * scales
         steps = (self.step * np.sqrt(_row_mean(difference * difference))).astype(np.float32)
-        xp = _namespace(rotated)
-        grid = xp.round(rotated / _to_device(np.where(steps > 0, steps, np.float32(np.inf)), device))
-        # Clipping prevents an overflow of int32 and does not change any residue. Both the bounds and every float32
-        # beyond them are multiples of the modulus, so their residue is 0.
-        residues = xp.asarray(grid.clip(-(2.0**30), 2.0**30), dtype=xp.int32) & (2**self.encode_bits - 1)
+        residues = _round_to_low_byte(_fourier(flipped), steps)
+        residues &= 2**self.encode_bits - 1
         return _write_floats(steps) + _pack(residues, self.encode_bits)
 
     @np.errstate(all="ignore")
     def reply(self, b: Tensor, encoded: Buffer, seed: bytes) -> bytes:
         """Return the norm of each piece's delta, followed by the codes of its direction."""
-        pieces, size = b.shape
-        header, payload = _split_header(encoded, pieces)
-        steps = _to_device(header, b.device)
-        residues = _unpack(payload, self.encode_bits, (pieces, size), b.device)
-        xp = _namespace(residues)
-        offsets = xp.asarray(residues, dtype=xp.float32) - _rotate(b, seed) / steps
-        estimate = _posterior_mean(offsets, 2**self.encode_bits)  # in grid steps
-        codes = xp.asarray(estimate > 0, dtype=xp.int32)
+        steps, payload = _split_header(encoded, b.shape[0])
+        rotated = _rotate(b, seed)
+        xp = _namespace(rotated)
+        # The offsets of a from b are counted in ticks, of which the modulus has 256, so that a byte wraps with them.
+        modulus = 2**self.encode_bits
+        ticks = 256 // modulus
+        offsets = _unpack(payload, self.encode_bits, rotated.shape, b.device) * ticks
+        offsets -= _round_to_low_byte(rotated, steps / ticks)
+        offsets = offsets.view(xp.int8)
+        # The stride is odd, so that the sample has both real and imaginary parts.
+        sampled = np.s_[:, :: max(0, offsets.shape[1] // POSTERIOR_SAMPLE - 1) | 1]
+        estimate = _posterior_mean(xp.asarray(offsets[sampled], dtype=xp.float32) / ticks, modulus)  # in grid steps
+        codes = (offsets > 0).view(xp.uint8)
         if self.reply_bits == 2:
+            # The posterior mean rises with the offset, and falls again where that may have wrapped.
+            distances = abs(offsets).view(xp.uint8)
             squares = estimate * estimate
-            codes = 2 * codes + (squares > THRESHOLD**2 * _row_mean(squares))
-        norms = (estimate * _direction(codes, self.reply_bits)).sum(1, keepdims=True) * steps
-        return _write_floats(norms) + _pack(codes, self.reply_bits)
+            is_outer = squares > THRESHOLD**2 * _row_mean(squares)
+            low = xp.amin(xp.where(is_outer, distances[sampled], 255), 1, keepdims=True)
+            high = xp.amax(xp.where(is_outer, distances[sampled], 0), 1, keepdims=True)
+            codes = codes + codes + ((distances >= low) & (distances <= high)).view(xp.uint8)
+        levels = _levels(codes[sampled], self.reply_bits)
+        norms = _row_mean(estimate * levels) * xp.sqrt(codes.shape[1] / _row_mean(levels * levels))
+        return _write_floats(_to_host(norms) * steps) + _pack(codes, self.reply_bits)
 
     def norms(self, reply: Buffer, shape: Shape) -> list[float]:
         """Return the L2 norm of each row of the delta, as stated in the header of leg 3.
 
         A partner cannot understate a norm to evade a refusal, because `decode` scales each row to the stated norm.
+        Dropping the padding can only make it shorter.
         """
         norms: list[float] = _split_header(reply, shape[0])[0].ravel().tolist()
         return norms
@@ -227,11 +242,11 @@ class ModuloCodec:
     def decode(self, reply: Buffer, shape: Shape, seed: bytes, device: torch.device) -> Tensor:
         """Return the delta as a float32 tensor of the given shape."""
         norms, payload = _split_header(reply, shape[0])
-        rotated = _direction(_unpack(payload, self.reply_bits, shape, device), self.reply_bits)
-        rotated *= _to_device(norms, device)
-        delta = _hartley(rotated)
-        delta *= _to_device(_hash_signs(shape[1], seed), device)
-        return _as_tensor(delta)
+        pieces, size = shape
+        levels = _levels(_unpack(payload, self.reply_bits, (pieces, rotated_size(size)), device), self.reply_bits)
+        squares = (levels * levels).sum(1, keepdims=True) if self.reply_bits == 2 else levels.shape[1]
+        levels *= _to_device(norms, device) / squares**0.5
+        return _rotate_back(levels, size, seed)
 
 
 CODECS: dict[str, Codec] = {"modulo": ModuloCodec(), "none": Float32Codec()}
@@ -247,19 +262,18 @@ ONE_BIT_RATIO = 4
 """Ratio of the partner's download to its upload with `ONE_BIT_CODECS`."""
 
 
-def _posterior_mean(offsets: Array, modulus: int) -> Array:
+def _posterior_mean(nearest: Array, modulus: int) -> Array:
     """Estimate a normal difference from its rounded value, which is known only modulo `modulus`.
 
     The variance of each row is measured rather than assumed, using E[cos(ω x)] = exp(−ω² σ² / 2). A row is set to zero
     if its grid was too fine, or if its step is 0.
 
     Args:
-        offsets: Array of shape (pieces, size), in grid steps.
+        nearest: Array of shape (pieces, size) with the offsets that are nearest to zero, in grid steps.
         modulus: Number of grid steps after which the offsets wrap around.
     """
-    xp = _namespace(offsets)
+    xp = _namespace(nearest)
     omega = 2 * math.pi / modulus
-    nearest = offsets - modulus * xp.round(offsets / modulus)
     coherence = _row_mean(xp.cos(omega * nearest))
     variance = (-2 / omega**2 * xp.log(coherence)).clip(min=ROUNDING_VARIANCE)
     has_wrapped = 0.5 + 0.5 * xp.tanh((abs(nearest) - modulus / 2) * (modulus / 2 / variance))  # a probability
@@ -267,15 +281,23 @@ def _posterior_mean(offsets: Array, modulus: int) -> Array:
     return xp.where(coherence > MIN_COHERENCE, (1 - ROUNDING_VARIANCE / variance) * unwrapped, 0.0)
 
 
-def _direction(codes: Array, bits: int) -> Array:
-    """Map each row of codes to a unit vector. The high bit is the sign, and a second bit selects the level."""
+def _round_to_low_byte(rows: Array, steps: NDArray[np.float32]) -> Array:
+    """Return round(rows / steps) mod 256 as uint8, or 0 where the step is 0. `rows` is overwritten.
+
+    The result is arbitrary for a quotient that overflows int32, whose float32 has no low bits in any case.
+    """
+    xp = _namespace(rows)
+    rows /= _to_device(np.where(steps > 0, steps, np.float32(np.inf)), _as_tensor(rows).device)
+    return xp.asarray(xp.asarray(xp.round(rows, out=rows), dtype=xp.int32), dtype=xp.uint8)
+
+
+def _levels(codes: Array, bits: int) -> Array:
+    """Map codes to unnormalized float32 values. The high bit is the sign, and a second bit selects the level."""
     xp = _namespace(codes)
+    codes = codes.view(xp.int8)
     if bits == 1:
-        return (xp.asarray(codes, dtype=xp.float32) - 0.5) * (2 / math.sqrt(codes.shape[1]))
-    levels = 1 + (OUTER_LEVEL - 1) * xp.asarray(codes & 1, dtype=xp.float32)
-    levels *= xp.asarray((codes & 2) - 1, dtype=xp.float32)
-    levels /= xp.sqrt((levels * levels).sum(1, keepdims=True))
-    return levels
+        return xp.asarray(2 * codes - 1, dtype=xp.float32)
+    return xp.asarray((INNER_LEVEL + (OUTER_LEVEL - INNER_LEVEL) * (codes & 1)) * ((codes & 2) - 1), dtype=xp.float32)
 
 
 def _row_mean(rows: Array) -> Array:
@@ -293,74 +315,133 @@ DIRECTION_STEP = 0.586
 
 def directions_bytes(shape: Shape) -> int:
     """Return the size of the result of `quantize_directions`."""
-    return DIRECTION_BITS * math.ceil(math.prod(shape) / 8)
+    return DIRECTION_BITS * math.ceil(shape[0] * rotated_size(shape[1]) / 8)
 
 
 def quantize_directions(rows: Tensor, seed: bytes) -> bytes:
     """Encode unit vectors, which are the rows of a matrix on the CPU. A rotation makes their values nearly normal."""
-    levels = np.floor(np.nan_to_num(_rotate(rows, seed)) * (math.sqrt(rows.shape[1]) / DIRECTION_STEP))
-    return _pack((levels + 2 ** (DIRECTION_BITS - 1)).clip(0, 2**DIRECTION_BITS - 1).astype(np.int32), DIRECTION_BITS)
+    rotated = np.nan_to_num(_rotate(rows.float(), seed))
+    levels = np.floor(rotated * (math.sqrt(rotated.shape[1]) / DIRECTION_STEP))
+    return _pack((levels + 2 ** (DIRECTION_BITS - 1)).clip(0, 2**DIRECTION_BITS - 1).astype(np.uint8), DIRECTION_BITS)
 
 
 def dequantize_directions(payload: Buffer, shape: Shape, seed: bytes) -> Tensor:
     """Decode the result of `quantize_directions` into a float64 matrix on the CPU.
 
-    The rows have the encoded directions, but are not normalized. They are finite and nonzero for any payload.
+    The rows have the encoded directions, but are not normalized. They are finite for any payload.
     """
-    levels = _unpack(payload, DIRECTION_BITS, shape, torch.device("cpu")) - (2**DIRECTION_BITS - 1) / 2
-    return _as_tensor(_hartley(levels) * _hash_signs(shape[1], seed))
+    codes = _unpack(payload, DIRECTION_BITS, (shape[0], rotated_size(shape[1])), torch.device("cpu"))
+    return _rotate_back(codes - (2**DIRECTION_BITS - 1) / 2, shape[1], seed)
 
 
 # ------------------------------------------------------------------ the random rotation
 
 
+@lru_cache(maxsize=1024)
+def rotated_size(size: int) -> int:
+    """Return the length to which a piece is padded: the next even number without a prime factor above 7.
+
+    Other lengths take several times as long to transform. Above 2,048 elements, the padding is below 5%.
+    """
+    odd = [1]
+    for prime in (3, 5, 7):
+        multiples = [each * prime**power for each in odd for power in range(size.bit_length())]
+        odd = [each for each in multiples if each <= size]
+    return min((each << max(1, ((size - 1) // each).bit_length()) for each in odd), default=0)
+
+
 def _rotate(rows: Tensor, seed: bytes) -> Array:
-    """Flip the signs of random columns and apply the Hartley transform, which spreads each value over its row."""
-    return _hartley(_as_array(rows) * _to_device(_hash_signs(rows.shape[1], seed), rows.device))
+    """Apply a random orthogonal map that spreads each value over its row, which gets the length `rotated_size`."""
+    return _fourier(_flip_signs(rows, seed))
 
 
-def _hartley(rows: Array) -> Array:
-    """Apply the orthonormal discrete Hartley transform to each row. The transform is its own inverse."""
-    spectrum = _as_array(torch.fft.fft(_as_tensor(rows), norm="ortho"))
-    return spectrum.real - spectrum.imag
+def _rotate_back(rotated: Array, size: int, seed: bytes) -> Tensor:
+    """Invert `_rotate` for rows of `size` elements."""
+    rows = _fourier(rotated, is_inverse=True)[:, :size]
+    rows *= _signs(size, seed, _as_tensor(rows).device)
+    return _as_tensor(rows)
 
 
-@lru_cache(maxsize=8)  # Each leg of an exchange needs the same signs, once per batch.
+def _flip_signs(rows: Tensor, seed: bytes) -> Array:
+    """Return a copy in which random columns are negated, and which is padded with zeros to `rotated_size`."""
+    pieces, size = rows.shape
+    flipped = _as_array(rows.new_empty(pieces, rotated_size(size)))
+    flipped[:, size:] = 0
+    _namespace(flipped).multiply(_as_array(rows), _signs(size, seed, rows.device), out=flipped[:, :size])
+    return flipped
+
+
+def _fourier(rows: Array, is_inverse: bool = False) -> Array:
+    """Apply the unitary Fourier transform to each row, whose values are taken as real and imaginary parts in turn."""
+    tensor = _as_tensor(rows)
+    transform = torch.fft.ifft if is_inverse else torch.fft.fft
+    return _as_array(transform(tensor.view(tensor.dtype.to_complex()), norm="ortho").view(tensor.dtype))
+
+
+def _signs(size: int, seed: bytes, device: torch.device) -> Array:
+    signs = _to_device(_hash_signs(size, b"signs" + seed), device)
+    xp = _namespace(signs)
+    return xp.asarray(signs, dtype=xp.float32)
+
+
+@lru_cache(maxsize=16)  # Each leg of an exchange needs the same signs, once per batch.
 def _hash_signs(size: int, seed: bytes) -> NDArray[np.int8]:
     """Return `size` random values from {−1, 1}. They come from a hash, so they are the same on every machine."""
-    digest = hashlib.shake_256(b"signs" + seed).digest(math.ceil(size / 8))
+    digest = hashlib.shake_256(seed).digest(math.ceil(size / 8))
     return 2 * np.unpackbits(np.frombuffer(digest, np.uint8), count=size).view(np.int8) - 1
 
 
-def _sample(rows: Array, seed: bytes, device: torch.device) -> NDArray[np.float32]:
-    """Return `SKETCH_SIZE` random columns, or all columns of a narrower matrix."""
-    if rows.shape[1] > SKETCH_SIZE:
-        draws = np.frombuffer(hashlib.shake_256(b"sample" + seed).digest(4 * SKETCH_SIZE), "<u4")
-        rows = rows[:, _to_device(draws.astype(np.int64) % rows.shape[1], device)]
-    return _check_finite(_to_host(rows))
+def _project(flipped: Array, size: int, seed: bytes) -> NDArray[np.float32]:
+    """Return `SKETCH_SIZE` random projections of each row, whose expected square is the row's mean square.
+
+    `flipped` is the result of `_flip_signs` for rows of `size` elements. Shorter rows than that are returned in full.
+    """
+    if size <= SKETCH_SIZE:
+        return _check_finite(_to_host(flipped[:, :size]))
+    pieces, length = flipped.shape
+    buckets = min(SKETCH_BUCKETS, length)
+    rest = length % buckets
+    sums = flipped[:, : length - rest].reshape(pieces, -1, buckets).sum(1)
+    sums[:, :rest] += flipped[:, length - rest :]
+    signs = _hash_signs(SKETCH_SIZE * SKETCH_BUCKETS, b"sketch" + seed).reshape(SKETCH_SIZE, -1)[:, :buckets]
+    products = (sums / math.sqrt(length))[:, None] * _to_device(signs, _as_tensor(sums).device)
+    return _check_finite(_to_host(products.sum(2)))
 
 
 # ------------------------------------------------------------------ bytes
 
 
 def _pack(codes: Array, bits: int) -> bytes:
-    """Pack int32 from [0, 2^bits) in row-major order. Each group of 8 is a little-endian number of `bits` bytes."""
-    words = codes.reshape(-1)
-    if padding := -words.shape[0] % 8:
-        words = _as_array(torch.nn.functional.pad(_as_tensor(words), (0, padding)))
-    for width in (bits, 2 * bits, 4 * bits):
-        words = words[::2] | (words[1::2] << width)
-    return _to_host(words).astype("<i4", copy=False).view(np.uint8).reshape(-1, 4)[:, :bits].tobytes()
+    """Pack uint8 from [0, 2^bits) in row-major order. Each group of 8 is a little-endian number of `bits` bytes."""
+    codes = codes.reshape(-1)
+    if padding := -codes.shape[0] % 8:
+        codes = _as_array(torch.nn.functional.pad(_as_tensor(codes), (0, padding)))
+    words = codes.view(_namespace(codes).int64)
+    for run in (1, 2, 4):  # Each pass joins neighboring runs of codes.
+        words = words | (words >> run * (8 - bits))
+        words &= _mask(2 * run, bits)
+    packed = _to_host(_namespace(words).asarray(words, dtype=_namespace(words).int32))
+    return np.ndarray(len(packed), f"V{bits}", packed, strides=(4,)).tobytes()
 
 
 def _unpack(payload: Buffer, bits: int, shape: Shape, device: torch.device) -> Array:
-    """Invert `_pack`, returning an int32 array of the given shape."""
+    """Invert `_pack`, returning a uint8 array of the given shape."""
     padded = bytes(payload) + bytes(4 - bits)
-    # Each word also reads the first bytes of the next group, which the mask removes.
-    words = np.ndarray((len(payload) // bits, 1), "<i4", padded, strides=(bits, 4))
-    shifts = np.arange(0, 8 * bits, bits, dtype=np.int32)
-    codes = (_to_device(words, device) >> _to_device(shifts, device)) & (2**bits - 1)
-    return codes.reshape(-1)[: math.prod(shape)].reshape(shape)
+    # Each word also reads the first bytes of the next group, which the first mask removes.
+    words = _to_device(np.ndarray(len(payload) // bits, "<i4", padded, strides=(bits,)), device)
+    xp = _namespace(words)
+    words = xp.asarray(words, dtype=xp.int64)
+    words &= _mask(8, bits)
+    for run in (4, 2, 1):
+        words |= words << run * (8 - bits)
+        words &= _mask(run, bits)
+    return words.view(xp.uint8)[: math.prod(shape)].reshape(shape)
+
+
+@lru_cache(maxsize=16)
+def _mask(run: int, bits: int) -> int:
+    """Return the bits of a word that hold codes, if each group of `run` bytes begins with `run` packed codes."""
+    return sum((2 ** (run * bits) - 1) << start for start in range(0, 64, 8 * run))
 
 
 def _split_header(leg: Buffer, pieces: int) -> tuple[NDArray[np.float32], memoryview]:

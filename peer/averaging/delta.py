@@ -24,7 +24,7 @@ from peer.replica.scratch import Scratch
 from peer.replica.state import Tensors, is_out_of_memory
 
 MAX_BATCH = 2**21
-"""Maximum number of elements in a batch. The codec needs about 50 bytes of temporary memory per element."""
+"""Maximum number of elements in a batch. The codec needs about 20 bytes of temporary memory per element."""
 
 MAX_SAMPLE = 2**22
 """Maximum number of elements of a delta that are kept to measure its effect."""
@@ -67,7 +67,11 @@ class Batch:
 
     def gather(self, tensors: Mapping[str, Tensor]) -> Tensor:
         """Return a copy of the pieces, with one piece per row."""
-        return torch.stack([self.read_piece(at, tensors[each.name]).flatten() for at, each in enumerate(self.pieces)])
+        values = [self.read_piece(at, tensors[each.name]) for at, each in enumerate(self.pieces)]
+        rows = values[0].new_empty(self.shape)
+        for row, each in zip(rows.unbind(), values, strict=True):
+            row.view_as(each).copy_(each)
+        return rows
 
     def read_piece(self, index: int, tensor: Tensor) -> Tensor:
         """Return the values of a piece in its weight, or in the gradient of that weight."""
@@ -152,6 +156,7 @@ class SlicedModel:
         sizes: Number of elements in each tensor, keyed by name.
         parameters: Number of elements that are not running statistics.
         slice_bytes: Mean number of bytes that each peer uploads to exchange one slice.
+        one_bit_bytes: The same with `ONE_BIT_CODECS`, for the encoder's partner and for the encoder.
     """
 
     def __init__(self, shapes: Mapping[str, Sequence[int]], codec: str) -> None:
@@ -161,6 +166,8 @@ class SlicedModel:
         self.sizes = {name: math.prod(shape) for name, shape in shapes.items()}
         self.parameters = sum(size for name, size in self.sizes.items() if not is_statistic(name))
         self.slice_bytes = sum(self.layout(range(self.count)).leg_bytes) / 2 / self.count
+        sketch, encoded, reply = self.layout(range(self.count), is_one_bit=True).leg_bytes
+        self.one_bit_bytes = (sketch + reply) / self.count, encoded / self.count
 
     def layout(self, slices: Sequence[int], is_one_bit: bool = False) -> ExchangeLayout:
         """Return the layout of an exchange of the given slices, optionally with `ONE_BIT_CODECS`."""

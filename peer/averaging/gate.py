@@ -87,7 +87,7 @@ class Gate:
 
     # ------------------------------------------------------------------ distance
 
-    def max_divergence(self, partner: str, sizes: Mapping[str, int], weight_ratio: float) -> float:
+    def max_divergence(self, partner: str, sizes: Mapping[str, int], weight_ratio: float, usual: float = 0.0) -> float:
         """Return the divergence above which a partner's next delta is refused.
 
         If there are no other partners, it is compared with its own earlier deltas.
@@ -97,6 +97,8 @@ class Gate:
                 delta is compared with the other partners' deltas of the same tensors.
             weight_ratio: The partner's work weight divided by this peer's. A fast peer is ahead of a slow one, so the
                 two are farther apart than equal peers.
+            usual: The median of the partners' latest divergences, whichever tensors they had. In a small model, those
+                for the same tensors are several sweeps old, and too low while the divergence is growing.
         """
         rows = self._find_others(partner) or [self._table.get(partner)]
         squares = 0.0
@@ -104,7 +106,7 @@ class Gate:
             known = [row.divergences[name] for row in rows if name in row.divergences]
             squares += size * median_low(known or [0.0]) ** 2
         typical = math.sqrt(squares / max(1, sum(sizes.values())))
-        return max(MIN_FAR_DIVERGENCE, MAX_RATIO * typical) * math.sqrt(max(weight_ratio, 1 / weight_ratio))
+        return max(MIN_FAR_DIVERGENCE, MAX_RATIO * max(typical, usual)) * math.sqrt(max(weight_ratio, 1 / weight_ratio))
 
     def record_divergences(self, partner: str, divergences: Mapping[str, float], is_far: bool) -> None:
         """Record the divergence that a delta has shown for each of its parameters, even if it has been refused."""

@@ -20,7 +20,7 @@ from peer.system.units import counted, rate, size
 
 MIN_AUXILIARY_GAIN = 1.05
 
-WEIGHTS_PER_CORE_S = 11.5e6
+WEIGHTS_PER_CORE_S = 24e6
 """Number of weights that one core of an auxiliary peer averages per second, as measured by benchmarks/auxiliary.py."""
 
 

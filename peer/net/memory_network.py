@@ -53,14 +53,21 @@ class MemoryHub:
         now: Returns the hub's Unix time, which determines when records expire.
         counts_headers: If False, only the weights in a message use bandwidth and count as traffic. A tiny model then
             behaves like a large one, for which offers, acknowledgments and records are negligible.
+        packet_bytes: Streams take turns on a connection after this many bytes. A leg of a large model has many frames,
+            so it hardly delays short messages. A tiny model needs smaller packets than frames for the same effect.
         uses_keys: If True, a lookup reads a few keys and estimates the swarm's size, as in the real DHT. Otherwise, it
             finds all records.
     """
 
     def __init__(
-        self, now: Callable[[], float] = runtime.time, counts_headers: bool = True, uses_keys: bool = False
+        self,
+        now: Callable[[], float] = runtime.time,
+        counts_headers: bool = True,
+        packet_bytes: int = MAX_MESSAGE_BYTES,
+        uses_keys: bool = False,
     ) -> None:
         self.now = now
+        self.packet_bytes = packet_bytes
         self.uses_keys = uses_keys
         self._counts_headers = counts_headers
         self.records: dict[tuple[str, str], Member] = {}
@@ -392,6 +399,13 @@ class _End:
         if other.over:
             raise Unreachable("the remote peer closed the stream")
         size_bytes = self._own._hub.size_of(message)
+        packet_bytes = self._own._hub.packet_bytes
+        while size_bytes > packet_bytes:
+            start_s, _ = self._own._transmit(self._remote, packet_bytes)
+            size_bytes -= packet_bytes
+            self.sent_bytes += packet_bytes
+            await asyncio.sleep(start_s - runtime.uptime())
+            await self._until(lambda: True, 0.0, "accepted")  # The stream may have broken in the meantime.
         start_s, arrival_s = self._own._transmit(self._remote, size_bytes)
         other._inbox.append((arrival_s, data))
         other._waiting_bytes += len(data)

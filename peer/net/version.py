@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from peer import __version__
 from peer.errors import Refusal
 
-PROTOCOL = 24
+PROTOCOL = 25
 """Version of the wire protocol.
 
 Two peers are compatible if and only if their protocol versions match, regardless of their package versions.

@@ -14,6 +14,7 @@ model if the members that return have measured it as worse (see `peer.statesync.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Collection, Sequence
 from statistics import fmean, median_low
 
@@ -23,6 +24,7 @@ from peer.net.records.fingerprint import Projection
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import Stage
 from peer.net.records.token_count import MIN_WORK_WEIGHT, bound_weight
+from peer.net.records.work_counter import WorkCounter
 from peer.replica.outer_rule import OUTER_STEPS_PER_LAG
 from peer.replica.outer_step import local_update_norm, outer_step
 from peer.replica.replica import Replica, RoundStats, WeightDelta
@@ -43,11 +45,12 @@ To have k times the work weight of the fastest member, it must complete sweeps `
 a typical member.
 """
 
-CATCH_UP_SWEEPS, WARMUP_SWEEPS = 1.0, 2.0
+CATCH_UP_SWEEPS, WARMUP_SWEEPS = 1, 2
 """Number of sweeps after loading a state until the momentum is reset, and until the work weight starts to grow.
 
 A loaded state is outdated and has the noise of a single member, which a large work weight would pass on to the swarm.
 The deltas that bring it up to date are a one-time correction, so a momentum that continued them would overshoot.
+A sweep therefore counts only when it has covered every slice.
 """
 
 LAG_SHARE = 1 / 3
@@ -105,7 +108,8 @@ class AuxiliaryReplica(Replica):
         self._frozen_projections: list[Projection] = []
         self._last_outer_step_s = 0.0  # time of the last outer step
         self._has_new_delta = False
-        self._applied_sweeps = 0.0  # since the last state was loaded
+        self._slice_counts = Counter[int]()  # how often each slice has been averaged since the last state was loaded
+        self._applied_sweeps = 0  # the lowest of these counts
         # The round may advance while this balance is positive. Applied deltas raise it, and each round costs 1.
         self._earned_rounds = 0.0
         self._size = sum(each.numel() for each in state.weights.values())
@@ -169,16 +173,22 @@ class AuxiliaryReplica(Replica):
         super().add_delta(delta, factor)
         self._has_new_delta = True
         sweeps = delta.numel / self._size
-        if self._applied_sweeps < CATCH_UP_SWEEPS <= self._applied_sweeps + sweeps:
-            copy_tensors(self.state.anchor, self.state.weights)
-        self._applied_sweeps += sweeps
         earned = LAGS_PER_SWEEP * (self.limits.max_lag + 1) * sweeps
         self._earned_rounds = min(1.0, self._earned_rounds + earned)
+
+    def count_exchange(self, work: WorkCounter, slices: Sequence[int], slice_count: int) -> None:
+        """Count a delta that has been applied, and reset the momentum once every slice has caught up."""
+        super().count_exchange(work, slices, slice_count)
+        self._slice_counts.update(slices)
+        before, self._applied_sweeps = self._applied_sweeps, min(self._slice_counts[at] for at in range(slice_count))
+        if before < CATCH_UP_SWEEPS <= self._applied_sweeps:
+            copy_tensors(self.state.anchor, self.state.weights)
 
     def load_state(self, state: State) -> None:
         """Copy a state, and warm up from it. See `Replica.load_state`."""
         super().load_state(state)
-        self._applied_sweeps = 0.0
+        self._slice_counts.clear()
+        self._applied_sweeps = 0
         self._work_weight = MIN_WORK_WEIGHT
 
     def follow_momentum(self, lag_s: float) -> None:

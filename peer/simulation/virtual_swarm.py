@@ -53,6 +53,9 @@ T = TypeVar("T")
 VALIDATION_TOKENS = 1024
 """Size of the validation set that each peer uses for its own decisions."""
 
+PACKETS_PER_SWEEP = 256
+"""With `Experiment.sweeps`, a leg is sent in packets of this fraction of a sweep, which stand for a preset's frames."""
+
 MAX_BYTES_IN_MEMORY = 2**24
 """The homes are in memory if all models together are this small, since all peers stop while one waits for the disk."""
 
@@ -73,7 +76,10 @@ class VirtualSwarm:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.hub = MemoryHub(counts_headers=world.experiment.sweeps is None)
+        self.hub = MemoryHub()
+        if world.experiment.sweeps is not None:
+            packet_bytes = math.ceil(world.experiment.sweep_bits / 8 / PACKETS_PER_SWEEP)
+            self.hub = MemoryHub(counts_headers=False, packet_bytes=packet_bytes)
         self.round = 0
         self._losses: list[float] = []
         self._stepping: list[VirtualPeer] = []
@@ -353,11 +359,13 @@ class SwarmPeer(_Machine):
                 optimizer.step(loss=loss, work=local.tokens_per_step)
 
     def _limit_overhead(self) -> None:
-        """Replace the time budgets, which do not limit work that takes no virtual time."""
+        """Replace the budgets for work that takes no virtual time, and for bytes that take no bandwidth."""
         components = self.swarm.node.components
         assert components is not None
         components.checkpoints.schedule = SaveSchedule(bytes_per_day=0)  # A simulated peer never crashes.
         components.validator.min_cost_s = self._step_s * VALIDATION_TOKENS / self.local.tokens_per_step
+        if self._simulation.world.experiment.sweeps is not None:
+            components.averager.pacer.min_slices = 1  # A larger minimum only serves to amortize headers.
 
 
 class _ValidationLoss:

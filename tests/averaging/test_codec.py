@@ -7,6 +7,7 @@ import math
 import struct
 import tracemalloc
 from collections.abc import Callable, Iterator
+from itertools import pairwise, product
 from random import Random
 from statistics import fmean
 
@@ -17,9 +18,10 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from peer.averaging.codec import CODECS, ONE_BIT_CODECS, OUTER_LEVEL
+from peer.averaging.codec import CODECS, ONE_BIT_CODECS, rotated_size
 from peer.averaging.delta import SlicedModel
 from peer.averaging.protocol import ExchangeState
+from peer.averaging.slices import MAX_PIECE
 from peer.errors import ProtocolError, Refusal
 from peer.net.records.token_count import partner_pull
 from peer.replica.state import Tensors
@@ -44,6 +46,8 @@ DIFFERENCES: dict[str, Callable[[int], Tensor]] = {
     "distant peers": lambda seed: 100 * normal(*SHAPE, seed=seed),
     "convolution": lambda seed: 0.01 * normal(24, 17, 3, 3, seed=seed),
     "prime size": lambda seed: 0.01 * normal(4099, seed=seed),
+    "one column": lambda seed: normal(*SHAPE, seed=seed) * (torch.arange(64) == seed),
+    "large pieces": lambda seed: 0.01 * normal(448, 448, seed=seed) / normal(448, 448, seed=seed + 999),
 }
 
 
@@ -100,14 +104,12 @@ def test_equal_weights_give_a_delta_of_exactly_zero(codec: str, scale: float) ->
     assert not any(each.any() for each in dense(delta, weights).values())
 
 
-@pytest.mark.parametrize(
-    ("is_one_bit", "bits", "levels"), [(False, (3, 2), (-1, -OUTER_LEVEL, 1, OUTER_LEVEL)), (True, (4, 1), (-1, 1))]
-)
+@pytest.mark.parametrize(("is_one_bit", "bits", "levels"), [(False, (3, 2), (-3, -10, 3, 10)), (True, (4, 1), (-1, 1))])
 def test_the_legs_follow_their_definition(is_one_bit: bool, bits: tuple[int, int], levels: tuple[float, ...]) -> None:
     """The reference has an explicit rotation matrix, and reads each leg as one integer."""
     codec = (ONE_BIT_CODECS if is_one_bit else CODECS)["modulo"]
     seed = bytes(16)
-    size = 37
+    size, length = 37, 40
     b = normal(1, size, seed=1)
     a = b + 0.1 * normal(1, size, seed=2)
     encoded = codec.encode(a, codec.sketch(b, seed), seed)
@@ -115,12 +117,14 @@ def test_the_legs_follow_their_definition(is_one_bit: bool, bits: tuple[int, int
 
     def read(leg: bytes, width: int) -> tuple[float, list[int]]:
         number = int.from_bytes(leg[4:], "little")
-        return struct.unpack("<f", leg[:4])[0], [(number >> width * at) % 2**width for at in range(size)]
+        return struct.unpack("<f", leg[:4])[0], [(number >> width * at) % 2**width for at in range(length)]
 
     digest = hashlib.shake_256(b"signs" + seed).digest(size)
     signs = torch.tensor([2 * int(bit) - 1 for byte in digest for bit in f"{byte:08b}"][:size])
-    angles = 2 * math.pi / size * torch.outer(torch.arange(size), torch.arange(size)).double()
-    rotation = (angles.cos() + angles.sin()) * signs / math.sqrt(size)
+    angles = -4 * math.pi / length * torch.outer(torch.arange(length // 2), torch.arange(length // 2)).double()
+    times_i = torch.tensor([[0.0, -1.0], [1.0, 0.0]])
+    fourier = (torch.kron(angles.cos(), torch.eye(2)) + torch.kron(angles.sin(), times_i)) / math.sqrt(length / 2)
+    rotation = fourier[:, :size] * signs
     step, residues = read(encoded, bits[0])
     assert residues == ((rotation @ a[0].double() / step).round() % 2 ** bits[0]).tolist()
     norm, codes = read(reply, bits[1])
@@ -169,10 +173,25 @@ def test_any_slice_leaves_the_buffers_of_a_module_consistent() -> None:
 
 @pytest.mark.parametrize("codec", CODECS)
 def test_the_stated_norms_are_those_of_the_decoded_delta(codec: str) -> None:
-    a, b = ({"w": normal(128, 96, seed=seed), "bias": 0.1 * normal(9, seed=seed)} for seed in (1, 2))
+    a, b = ({"w": normal(128, 96, seed=seed), "bias": 0.1 * normal(10, seed=seed)} for seed in (1, 2))
     delta, _ = Pair(a, b, codec).run().deltas
     assert delta.norms == pytest.approx({name: float(each.norm()) for name, each in dense(delta, a).items()}, rel=1e-4)
     assert delta.distance == pytest.approx(math.sqrt(squared_distance(a, b)), rel=0.05)
+
+
+@given(size=st.integers(1, 300), random=st.randoms(use_true_random=False))
+def test_no_reply_decodes_to_more_than_its_stated_norm(size: int, random: Random) -> None:
+    reply = struct.pack("<f", 2.0) + random.randbytes(MODULO.leg_bytes((1, size))[2] - 4)
+    assert MODULO.decode(reply, (1, size), bytes(16), torch.device("cpu")).norm() <= 2.00001
+
+
+def test_pieces_are_padded_to_the_next_even_length_without_large_prime_factors() -> None:
+    smooth = [2 * 2**a * 3**b * 5**c * 7**d for a, b, c, d in product(range(18), range(12), range(8), range(7))]
+    lengths = [0, *sorted(each for each in smooth if each <= MAX_PIECE)]
+    for shorter, length in pairwise(lengths):
+        assert rotated_size(shorter + 1) == rotated_size(length) == length
+        assert shorter < 2048 or length < 1.05 * shorter
+    assert rotated_size(10**12 - 1) == 10**12  # Estimates treat a whole model as one piece.
 
 
 @pytest.mark.parametrize(("value", "reason"), [(-1.0, "malformed"), (math.nan, "non-finite"), (math.inf, "non-finite")])

@@ -50,6 +50,11 @@ def test_a_tensor_that_diverges_with_all_partners_is_still_averaged() -> None:
     assert gate.max_divergence("ben", {"w": 1}, 1) < 1 < 2 < gate.max_divergence("ben", {"bias": 1}, 1)
 
 
+def test_outdated_divergences_of_a_tensor_do_not_lower_the_limit() -> None:
+    gate = gate_with(**{name: {"w": 0.01} for name in HEALTHY})
+    assert gate.max_divergence("ben", {"w": 1}, 1, usual=0.2) == pytest.approx(MAX_RATIO * 0.2)
+
+
 def test_a_close_partner_sets_the_limit_only_until_it_leaves() -> None:
     gate = gate_with(ben={"w": 0.01}, cat={"w": 0.5})
     assert gate.max_divergence("cat", {"w": 1}, 1) < 0.5

@@ -416,8 +416,8 @@ def test_the_benchmark_notices_if_the_allocator_has_no_limit(
 @pytest.mark.parametrize(
     ("operation", "spoil", "check"),
     [
-        ("_fft_r2c", lambda x: x.conj_physical(), "codec"),
-        ("_fft_r2c", lambda x: x.conj_physical(), "one-bit"),
+        ("_fft_c2c", lambda x: x.conj_physical(), "codec"),
+        ("_fft_c2c", lambda x: x.conj_physical(), "one-bit"),
         ("baddbmm", lambda x: 1.05 * x, "orthogonalized"),
         ("_foreach_sqrt", lambda x: 1.01 * x, "adamw"),
         ("_to_copy", lambda x: x.bfloat16().half() if x.dtype == torch.float16 else x, "gradient in fp16"),

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from peer.errors import Unreachable
-from peer.net.memory_network import MemoryHub, MemoryNetwork
+from peer.net.base import Stream
+from peer.net.memory_network import Connection, MemoryHub, MemoryNetwork
+from peer.net.wire.peer_pb2 import Frame, Message
+from peer.system import runtime
 from tests.net.discovery import record_of
 from tests.net.streams import HELLO, S, ask, echo
 
@@ -54,3 +59,23 @@ async def test_a_partition_breaks_only_the_streams_across_it_until_it_heals() ->
     assert await ask(inside) == HELLO
     hub.partition()
     assert await ask(await c.dial("b:1", S)) == HELLO
+
+
+@pytest.mark.virtual
+async def test_streams_take_turns_packet_by_packet() -> None:
+    async def receive(stream: Stream) -> None:
+        message = await stream.receive(60)
+        assert message is not None
+        arrivals_s[len(message.frame.payload)] = runtime.monotonic() - began_s
+
+    async def send(size_bytes: int) -> None:
+        stream = await ann.dial("ben:1", 1)
+        await stream.send(Message(frame=Frame(payload=bytes(size_bytes))), 60)
+
+    arrivals_s: dict[int, float] = {}
+    hub = MemoryHub(counts_headers=False, packet_bytes=10)
+    ann, ben = MemoryNetwork(hub, "ann", Connection(up_bits_per_s=8000)), MemoryNetwork(hub, "ben")
+    await asyncio.gather(ann.start(receive), ben.start(receive))
+    began_s = runtime.monotonic()
+    await asyncio.gather(send(3000), send(1000), send(1), asyncio.sleep(10))
+    assert arrivals_s == pytest.approx({1: 0.0, 1000: 2.0, 3000: 4.0}, abs=0.05)

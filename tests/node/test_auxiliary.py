@@ -105,6 +105,37 @@ def test_it_catches_up_with_members_that_it_has_fallen_behind(tmp_path: Path) ->
 
 
 @pytest.mark.slow
+def test_a_slice_on_which_its_download_is_outdated_is_averaged_all_the_same(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        members = swarm.start_members(4)
+        swarm.start_server()
+        await swarm.until(lambda: swarm.events(SERVER, "state-sync"))
+        rows = swarm.weights(SERVER)[3::16]
+        rows *= -1
+        await asyncio.sleep(80)
+        assert len(swarm.events(SERVER, "state-sync")) == 1
+        assert float(rows.mean()) == pytest.approx(float(swarm.weights(members[0])[3::16].mean()), abs=0.05)
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.slow
+def test_members_use_their_allowance_for_one_bit_exchanges_although_offers_are_rare(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        members = swarm.start_members(8)
+        swarm.start_server()
+        await asyncio.sleep(100)
+        since_s = runtime.monotonic()
+        await asyncio.sleep(60)
+        sent_bytes = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, None, since_s))
+        assert 8 * sent_bytes > 0.9 * len(members) * 60 * swarm.upload
+        slices = sum(each["slices"] for name in members for each in swarm.exchanges(name, SERVER, since_s))
+        assert slices > 0.85 * LIMITED_SHARE * 2.5 * len(members) * 60  # The upload pays for 2.5 slices per second.
+
+    play(tmp_path, scenario, run=replace(RUN, exchange=ExchangeConfig(per_round=20)))
+
+
+@pytest.mark.slow
 def test_peers_with_ample_upload_spend_little_of_it_there(tmp_path: Path) -> None:
     async def scenario(swarm: AuxiliarySwarm) -> None:
         members = swarm.start_members(3)
@@ -213,12 +244,12 @@ def test_it_takes_on_no_more_than_its_cpu_allows(tmp_path: Path) -> None:
         """Return the mean number of open exchanges of a server whose jobs take seconds."""
         members = swarm.start_members(4)
         swarm.start_server(max_jobs=max_jobs)
-        await asyncio.sleep(15)
+        await asyncio.sleep(45)  # During its warm-up, exchanges cannot share a slice.
         swarm.peers[SERVER].process.max_job_s = 6.0
         await asyncio.sleep(60)
-        used = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, since_s=25))
+        used = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, since_s=55))
         assert 8 * used / 50 > 0.85 * len(members) * swarm.upload  # What it declines goes to the neighbors.
-        return float(sum(each["seconds"] for each in swarm.exchanges(SERVER, since_s=25)) / 50)
+        return float(sum(each["seconds"] for each in swarm.exchanges(SERVER, since_s=55)) / 50)
 
     limited, unlimited = (play(tmp_path / str(each), partial(count_open, max_jobs=each)) for each in (2, 1000))
     assert 2 < limited < 0.6 * unlimited  # An open exchange may also be waiting for the network.

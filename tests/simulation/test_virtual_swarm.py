@@ -53,6 +53,16 @@ def test_training_waits_neither_for_exchanges_nor_for_slow_peers(make_swarm: Mak
     assert [peer.replica.state.step for peer in swarm.peers] == [1, 3, 3, 3]
 
 
+@pytest.mark.slow
+def test_a_tiny_model_uses_the_upload_that_its_sweeps_pay_for(make_swarm: MakeSwarm) -> None:
+    experiment = timed(make_experiment("peerloom", 64, "modulo", peers=8, sweeps=18), 8, 16)
+    experiment = replace(experiment, run=replace(experiment.run, config=experiment.run.config | {"n_embd": 48}))
+    swarm = make_swarm(make_world(experiment, experiment.load_links()))
+    swarm.simulate_round(7)
+    sweeps = [8 * peer.sent_bytes / experiment.sweep_bits for peer in swarm.world.peers]
+    assert sum(sweeps) / len(sweeps) == pytest.approx(18, rel=0.03)
+
+
 def test_a_peer_whose_steps_overshoot_the_round_does_not_fall_behind(make_swarm: MakeSwarm) -> None:
     links = Links((Link(), Link(step_s=1.9), Link(step_s=7.6)))
     world = make_world(timed(make_experiment("peerloom", 0, peers=3), 20, 2.0), links)
