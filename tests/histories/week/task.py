@@ -28,6 +28,12 @@ MIN_LOSS = 3.0
 
 TRACER = 1e-5
 
+_ROWS = [13 * step % BLOCKS for step in range(BLOCKS)]
+"""The rows of the tracers of consecutive steps, which are spread over the slices and over the duration of a download.
+
+In ascending order, a download that is faster than the steps would read every block just before its tracer is set.
+"""
+
 _CURVATURES = torch.logspace(0, -5, GROUP_ELEMENTS)
 _DISTANCES = _CURVATURES**-0.4
 _NOISE = _CURVATURES.sqrt()
@@ -63,13 +69,14 @@ class TracedTask(Task):
         noise = self.noise * _NOISE * torch.randn(errors.shape, generator=generator)
         gradient = model["w"].grad = torch.zeros_like(self._start)
         gradient[:, :GROUP_ELEMENTS] = size * _CURVATURES * errors + math.sqrt(size) * noise
-        column, row = divmod(self.ledger.add_step(peer, runtime.uptime()), BLOCKS)
-        gradient[row, GROUP_ELEMENTS + column] = -TRACER / LR
+        column, index = divmod(self.ledger.add_step(peer, runtime.uptime()), BLOCKS)
+        gradient[_ROWS[index], GROUP_ELEMENTS + column] = -TRACER / LR
         return _loss(errors)
 
     def measure_work(self, model: Model) -> Work:
         """Return the steps that a model contains."""
-        return self.ledger.trace(model["w"].numpy()[:, GROUP_ELEMENTS:].T.ravel()[: len(self.ledger.peers)] / TRACER)
+        tracers = model["w"].numpy()[_ROWS, GROUP_ELEMENTS:].T.ravel()
+        return self.ledger.trace(tracers[: len(self.ledger.peers)] / TRACER)
 
     def predict_loss(self, steps: float) -> float:
         """Return the expected loss of one machine after some steps with the largest batch, on its own data."""
