@@ -34,7 +34,7 @@ range, their distances differ widely, because their speeds and connections do.
 """
 
 FIRST_REFUSAL_ROUNDS = 8
-"""Number of rounds for which a harmful partner is refused. It doubles if the partner is then still harmful."""
+"""Number of rounds for which a harmful partner is refused. It doubles if the partner is then harmful or far."""
 
 FROZEN_ROUNDS = 2
 MIN_MOVEMENT = 1e-3
@@ -113,6 +113,9 @@ class Gate:
         row = self._table.touch(partner)
         row.far_deltas = row.far_deltas + 1 if is_far else 0
         self._recent.append(partner)
+        # A far delta is not applied, so it cannot be scored. Such a partner would otherwise get in after each download.
+        if is_far and row.times_harmful and not self.is_harmful(partner):
+            self._refuse(row)
         if is_far and not self._find_others(partner):  # The partner must not raise its own limit.
             row.divergences = {**divergences, **row.divergences}
         else:
@@ -131,8 +134,7 @@ class Gate:
         # example, fits that batch better than any partner does.
         row.score.add(effect, typical if typical > 0 else None)
         if row.score.is_harmful(effect.step):
-            row.harmful_rounds = range(self._round, self._round + (FIRST_REFUSAL_ROUNDS << row.times_harmful))
-            row.times_harmful += 1
+            self._refuse(row)
             row.score.excess /= 2  # Afterward, a few harmful deltas suffice to refuse the partner again.
         elif row.score.score > 0:
             row.times_harmful = 0
@@ -140,6 +142,10 @@ class Gate:
     def is_harmful(self, partner: str) -> bool:
         """Return whether a partner is currently refused because of the effect of its deltas."""
         return self._round in self._table.get(partner).harmful_rounds
+
+    def _refuse(self, row: Partner) -> None:
+        row.harmful_rounds = range(self._round, self._round + (FIRST_REFUSAL_ROUNDS << row.times_harmful))
+        row.times_harmful += 1
 
     # ------------------------------------------------------------------ frozen weights
 

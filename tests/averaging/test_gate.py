@@ -88,6 +88,19 @@ def test_a_harmful_partner_is_refused_nearly_all_the_time_and_nobody_else_is() -
     assert gate.faulty == {"eve": "harmful"}
 
 
+def test_a_harmful_partner_that_is_far_afterward_is_refused_for_twice_as_long_and_named() -> None:
+    gate = Gate(PartnerTable())
+    assert exchange(gate, dict.fromkeys(HEALTHY, 1.0) | {"eve": -4.0}, range(FIRST_REFUSAL_ROUNDS))["eve"]
+    gate.record_divergences("eve", {}, is_far=True)  # This exchange was already under way.
+    assert not gate.faulty
+    gate.advance(100, 0, set())
+    for partner in ("ben", "eve"):
+        gate.record_divergences(partner, {}, is_far=True)
+    gate.advance(100 + 2 * FIRST_REFUSAL_ROUNDS - 1, 0, set())
+    assert gate.is_harmful("eve") and not gate.is_harmful("ben")
+    assert gate.faulty == {"eve": "harmful"}
+
+
 def test_a_partner_that_has_recovered_is_accepted_again() -> None:
     gate = Gate(PartnerTable())
     assert exchange(gate, dict.fromkeys(HEALTHY, 1.0) | {"eve": -4.0}, range(FIRST_REFUSAL_ROUNDS))["eve"]
