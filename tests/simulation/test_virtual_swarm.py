@@ -212,7 +212,7 @@ def test_peers_stay_close_despite_one_that_presents_false_weights(make_swarm: Ma
     flipped = {name: -x for name, x in world.initial_weights.items()}
     liar.start_hooks.append(lambda: present_weights(liar, lambda partner: flipped))
     swarm.simulate_round(9)
-    assert liar.averager.counts.exchanges
+    assert liar.averager.counts.failed
     honest = weights(world)[:4]
     middle = mean(honest)
     for peer in honest:
