@@ -18,6 +18,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Mapping, Set
+from itertools import dropwhile
 from statistics import median_low
 
 from peer.averaging.partners import Partner, PartnerTable
@@ -44,6 +45,12 @@ FAR_DELTAS_UNTIL_NAMED, TIMES_HARMFUL_UNTIL_NAMED = 5, 2
 """A partner is reported to the user once it has been found far, or harmful, this many times in a row.
 
 Fewer refusals can be chance. In the first rounds, for example, distances grow faster than the other partners show it.
+"""
+
+MIN_NEAR_DELTAS = 5
+"""A sole partner that has been refused is far in only some slices if this many of its deltas have been applied since.
+
+That is what a loss spike leaves behind, whereas garbage is far in all slices.
 """
 
 RECENT_EXCHANGES = 32
@@ -116,10 +123,15 @@ class Gate:
         # A far delta is not applied, so it cannot be scored. Such a partner would otherwise get in after each download.
         if is_far and row.times_harmful and not self.is_harmful(partner):
             self._refuse(row)
-        if is_far and not self._find_others(partner):  # The partner must not raise its own limit.
+        if is_far and not self._find_others(partner) and not self._is_far_in_part:  # It must not raise its own limit.
             row.divergences = {**divergences, **row.divergences}
         else:
             row.divergences.update(divergences)
+
+    @property
+    def _is_far_in_part(self) -> bool:
+        since_refusal = list(dropwhile(lambda is_refused: not is_refused, (each for _, each in self._outcomes)))
+        return since_refusal.count(False) >= MIN_NEAR_DELTAS
 
     # ------------------------------------------------------------------ harm
 

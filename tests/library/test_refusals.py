@@ -76,6 +76,19 @@ async def test_a_swarm_that_takes_many_steps_on_each_batch_refuses_hardly_any_ex
     await assert_hardly_any_refusals(swarm, scripts)
 
 
+@pytest.mark.parametrize("peers", [2, 3, 6])
+async def test_a_tensor_that_a_loss_spike_has_driven_apart_is_averaged_again(tmp_path: Path, peers: int) -> None:
+    swarm = MemorySwarm(tmp_path, replace(RUN, peers=peers, exchange=replace(RUN.exchange, per_round=32)))
+    ann, ben, *_ = (Learner(swarm, name, up_bits_per_s=50e3) for name in NAMES[:peers])
+    await ann.reach(2)
+    await swarm.between_steps("ben", lambda state: state.weights["0.bias"].detach().add_(0.6))
+    await ann.reach(RUN.rounds // 2)
+    apart = ann.model.state_dict()["0.bias"] - ben.model.state_dict()["0.bias"]
+    await swarm.stop()
+    assert any(skip["reason"] == "far" for skip in ben.events("skip"))
+    assert apart.abs().mean() < 0.02
+
+
 class Friend(Learner):
     """A script whose weights are pulled toward a target of its own, with SGD."""
 
