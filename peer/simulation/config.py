@@ -61,8 +61,11 @@ class SynchronousConfig:
     Attributes:
         lr: Outer learning rate η.
         momentum: Outer momentum γ.
-        overlap: Whether DiLoCo trains while it communicates. The updates are not delayed by this, so the result is an
-            upper bound for methods such as Streaming DiLoCo.
+        overlap: Whether DiLoCo trains while it communicates. Unless `is_delayed` is set, the mean update still arrives
+            at once, so the result is an upper bound for methods such as Streaming DiLoCo.
+        is_delayed: Whether the mean update of a round is applied only at the end of the next round.
+        lookahead: While a delayed update is under way, each peer adds this multiple of its own update to the shared
+            weights. With 1, it keeps its local progress, as in CoCoD-SGD (arXiv:1906.12043).
     """
 
     __pydantic_config__ = toml.CHECKED
@@ -70,6 +73,8 @@ class SynchronousConfig:
     lr: Annotated[float, Field(ge=1e-6, le=100)] = 1.0
     momentum: Annotated[float, Field(ge=0, le=0.9999)] = 0.0
     overlap: bool = False
+    is_delayed: bool = False
+    lookahead: Annotated[float, Field(ge=0, le=100)] = 1.0
 
 
 SYNCHRONOUS = {

@@ -38,13 +38,14 @@ class OuterOptimizer:
     """The state that one peer keeps between rounds. Its tensors are flat vectors over all parameters.
 
     Attributes:
-        start: The weights at the start of the round.
+        start: The weights at the start of the round, without those of `look_ahead`.
     """
 
     def __init__(self, peer: VirtualPeer, replica: Replica, config: SynchronousConfig) -> None:
         self._peer = peer
         self._replica = replica
         self.start = self.weights()
+        self._ahead = torch.zeros_like(self.start)
         nesterov = config.momentum > 0
         self._sgd = torch.optim.SGD([self.start], config.lr, config.momentum, nesterov=nesterov, maximize=True)
 
@@ -53,18 +54,33 @@ class OuterOptimizer:
         """Return a copy of the peer's current weights."""
         return parameters_to_vector(self._peer.parameters.values())
 
+    def local_update(self) -> Tensor:
+        """Return the change of the weights since the start of the round."""
+        return self.weights() - self.start - self._ahead
+
     @torch.no_grad()
     def step(self, update: Tensor) -> None:
         """Take the outer step and begin the next round."""
         replica = self._replica
         if hasattr(replica.optimizer, "end_round"):
             replica.optimizer.end_round(self._split(update).__getitem__)
+        self.apply(update)
+        replica.clock.next_round()
+
+    @torch.no_grad()
+    def apply(self, update: Tensor) -> None:
+        """Take the outer step, which replaces the peer's weights."""
         self.start.grad = update
         self._sgd.step()
         self._sgd.zero_grad()
-        for parameter, value in self._split(self.start).items():
+        self.look_ahead(torch.zeros_like(update))
+
+    @torch.no_grad()
+    def look_ahead(self, offset: Tensor) -> None:
+        """Let the peer begin the round at an offset from `start`."""
+        self._ahead = offset
+        for parameter, value in self._split(self.start + offset).items():
             parameter.copy_(value)
-        replica.clock.next_round()
 
     def catch_up(self, donor: OuterOptimizer) -> None:
         """Download the donor's weights and optimizer state."""
@@ -75,6 +91,7 @@ class OuterOptimizer:
         self._replica.catch_up(replace(source.state, inner=low_rank))
         donor._peer.sent_bytes += 2 * size_of(source.state.weights) + sum(map(size_of, low_rank.values()))
         self.start.copy_(donor.start)
+        self._ahead = donor._ahead
         self._sgd.load_state_dict(deepcopy(donor._sgd.state_dict()))
 
     def _split(self, vector: Tensor) -> dict[Tensor, Tensor]:
@@ -112,6 +129,8 @@ class Synchronous:
         self._round_s = world.experiment.run.round_seconds
         self._message_bytes = message_bytes(self._algorithm, self._outer[0].start)
         self._unspent_s = dict.fromkeys(self.replicas, 0.0)
+        self._in_flight = torch.zeros_like(self._outer[0].start)  # the mean update of the previous round, if delayed
+        self._is_delayed = self._is_reduced and self._config.is_delayed
 
     def simulate_round(self, number: int) -> float | None:
         """Simulate round `number` (zero-based) and return the mean training loss, or None if no peer is online."""
@@ -125,18 +144,27 @@ class Synchronous:
         steps = self._steps(near)
         losses = self._train(steps)
         if self._algorithm == "ddp":
-            outer = self._outer[present[0]]
-            updates = dict.fromkeys(present, outer.weights() - outer.start)
+            updates = dict.fromkeys(present, self._outer[present[0]].local_update())
+        elif self._is_delayed:
+            updates = dict.fromkeys(present, self._in_flight)
+            self._in_flight = self._average_all(steps)
         elif self._is_reduced:
             updates = dict.fromkeys(present, self._average_all(steps))
         else:
             updates = self._average_neighbors(near, steps)
         for peer, update in updates.items():
-            self._outer[peer].step(update)
+            outer = self._outer[peer]
+            offset = self._config.lookahead * outer.local_update()
+            outer.step(update)
+            if self._is_delayed:
+                outer.look_ahead(offset)
         return sum(losses) / len(losses)
 
     def finish(self) -> None:
-        """Do nothing, since synchronous methods have no pending exchanges after the last round."""
+        """Apply the update of the last round, if it is delayed."""
+        if self._is_delayed:
+            for peer in self._joined:
+                self._outer[peer].apply(self._in_flight)
 
     def close(self) -> None:
         """Do nothing, since synchronous methods hold no resources."""
@@ -197,7 +225,7 @@ class Synchronous:
         durations_s = (self._training_s(peers), self._collective_s(peers))
         world.now_s += max(durations_s) if self._config.overlap else sum(durations_s)
         self._count_collective(peers)
-        updates = torch.stack([self._outer[peer].weights() - self._outer[peer].start for peer in peers])
+        updates = torch.stack([self._outer[peer].local_update() for peer in peers])
         if self._algorithm == "diloco-4bit":
             mean, _ = all_reduce_4bit(updates, has_server=bool(world.links.auxiliaries))
         else:

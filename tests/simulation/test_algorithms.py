@@ -61,6 +61,34 @@ def test_diloco_is_nesterov_sgd_on_the_mean_local_update() -> None:
             assert_close(peer, oracle)
 
 
+@pytest.mark.parametrize("lookahead", [0.0, 0.5])
+def test_a_delayed_diloco_applies_each_mean_update_one_round_late(lookahead: float) -> None:
+    outer = SynchronousConfig(lr=0.7, momentum=0.5, overlap=True, is_delayed=True, lookahead=lookahead)
+    experiment = make_experiment("diloco", outer=outer)
+    world = make_world(experiment)
+    diloco, trainers = Synchronous(world), [PlainPeer(experiment, shard) for shard in range(PEERS)]
+    shared = copied(trainers[0].state.weights)
+    optimizer = torch.optim.SGD(shared.values(), lr=0.7, momentum=0.5, nesterov=True)
+    for number in range(3):
+        starts = [copied(trainer.state.weights) for trainer in trainers]
+        train(trainers)
+        updates = [
+            {name: x.detach() - start[name] for name, x in trainer.state.weights.items()}
+            for trainer, start in zip(trainers, starts, strict=True)
+        ]
+        optimizer.step()  # The first round has no gradients yet.
+        for name, point in shared.items():
+            point.grad = -mean(updates)[name]
+        diloco.simulate_round(number)
+        for found, trainer, update in zip(weights(world), trainers, updates, strict=True):
+            begin_round_at(trainer, {name: x + lookahead * update[name] for name, x in shared.items()})
+            assert_close(found, copied(trainer.state.weights))
+    optimizer.step()
+    diloco.finish()
+    for found in weights(world):
+        assert_close(found, shared)
+
+
 @pytest.mark.parametrize("graph", ["one-peer", "two-peer", "ring", "complete"])
 def test_gasloc_is_nesterov_sgd_on_the_published_pseudo_gradient(graph: Graph) -> None:
     experiment = make_experiment("gasloc", graph=graph)
