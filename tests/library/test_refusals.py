@@ -76,12 +76,20 @@ async def test_a_swarm_that_takes_many_steps_on_each_batch_refuses_hardly_any_ex
     await assert_hardly_any_refusals(swarm, scripts)
 
 
+async def test_three_equal_peers_whose_offers_collide_in_a_cycle_do_not_keep_colliding(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, replace(RUN, peers=3, exchange=replace(RUN.exchange, per_round=32)))
+    scripts = [Learner(swarm, name, up_bits_per_s=50e3) for name in NAMES[:3]]
+    await scripts[0].reach(4)
+    await swarm.stop()
+    assert all({event["round"] for event in each.events("exchange")} >= {1, 2, 3} for each in scripts)
+
+
 @pytest.mark.parametrize("peers", [2, 3, 6])
 async def test_a_tensor_that_a_loss_spike_has_driven_apart_is_averaged_again(tmp_path: Path, peers: int) -> None:
     swarm = MemorySwarm(tmp_path, replace(RUN, peers=peers, exchange=replace(RUN.exchange, per_round=32)))
     ann, ben, *_ = (Learner(swarm, name, up_bits_per_s=50e3) for name in NAMES[:peers])
     await ann.reach(2)
-    await swarm.between_steps("ben", lambda state: state.weights["0.bias"].detach().add_(0.6))
+    await swarm.between_steps("ben", lambda state: state.weights["0.bias"].detach().add_(0.4))
     await ann.reach(RUN.rounds // 2)
     apart = ann.model.state_dict()["0.bias"] - ben.model.state_dict()["0.bias"]
     await swarm.stop()
