@@ -23,6 +23,7 @@ from typing import Any
 from unittest.mock import patch
 
 import torch
+from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
@@ -110,12 +111,12 @@ def define_fine_tuning(folder: Path) -> Recipe:
     """Return the same recipe for a model that has been trained on a novel."""
     pretraining = define_pretraining()
     model = nanogpt.GPT()
-    if not (path := folder / "pretrained.pt").exists():
+    if not (path := folder / "pretrained.safetensors").exists():
         text = torch.frombuffer(bytearray(gzip.decompress(NOVEL.read_bytes())), dtype=torch.uint8)
         tokens = torch.searchsorted(nanogpt.CHARACTERS, text[torch.isin(text, nanogpt.CHARACTERS)])
         with patch.object(nanogpt, "TRAIN", tokens):
-            torch.save(train_alone(pretraining, PRETRAINING_STEPS, PRETRAINING_LR, seed=100).state_dict(), path)
-    model.load_state_dict(torch.load(path, weights_only=True))
+            save_file(train_alone(pretraining, PRETRAINING_STEPS, PRETRAINING_LR, seed=100).state_dict(), path)
+    model.load_state_dict(load_file(path))
     return replace(pretraining, create_model=partial(deepcopy, model))
 
 
