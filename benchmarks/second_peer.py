@@ -226,7 +226,7 @@ def compare(name: str, recipe: Recipe, steps: int, seeds: list[int], folder: Pat
 def measure(options: Namespace, folder: Path) -> Report:
     """Return a row for each recipe and length."""
     folder.mkdir(parents=True, exist_ok=True)
-    recipes = {
+    recipes: dict[str, Callable[[], Recipe]] = {
         "pretraining": define_pretraining,
         "fine-tuning": partial(define_fine_tuning, folder),
         "images": define_images,
