@@ -44,7 +44,7 @@ from peer.averaging.open_exchanges import BUSY, OpenExchanges
 from peer.averaging.outcomes import ANSWER_S, TRANSIENT, Counts, ExchangeStats, outcome_message, query_outcome
 from peer.averaging.pacing import BandwidthBudget, Pacer, Pacers
 from peer.averaging.partner_work import parse_partner_work, report_new_work
-from peer.averaging.partners import PartnerTable
+from peer.averaging.partners import BUSY_REST_S, PartnerTable
 from peer.averaging.projection import ProjectedModel
 from peer.averaging.protocol import ExchangeProtocol
 from peer.errors import ProtocolError, Refusal, RelayBusy, Unreachable
@@ -594,8 +594,13 @@ class Averager:
             self.table.record_busy(exchange.partner, runtime.monotonic(), exchange.retry_after_s)
 
     def _record_failure(self, exchange: Exchange, refusal: Refusal) -> None:
+        rest_s = exchange.retry_after_s
+        # Without a random wait, peers whose offers have blocked each other in a cycle would collide again. An auxiliary
+        # peer makes no offers, so it is never part of one.
+        if refusal.reason in TRANSIENT and not exchange.is_auxiliary:
+            rest_s = max(rest_s, BUSY_REST_S * (1 + runtime.rng().random()))
         if exchange.declined is not None or refusal.reason in TRANSIENT:
-            self._stats.declined(exchange.partner, refusal, *exchange.bytes, exchange.retry_after_s)
+            self._stats.declined(exchange.partner, refusal, *exchange.bytes, rest_s)
         else:
             self._stats.failed(exchange, refusal)
         if exchange.is_wasted_by_partner:

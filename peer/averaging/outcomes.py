@@ -13,7 +13,7 @@ from peer import events
 from peer.averaging.divergence import ALARM_ON, DivergenceMonitor
 from peer.averaging.exchange import Exchange
 from peer.averaging.gate import STRAY_REASONS, Gate
-from peer.averaging.partners import BUSY_REST_S, OFFENSES_UNTIL_BAN, PartnerTable
+from peer.averaging.partners import OFFENSES_UNTIL_BAN, PartnerTable
 from peer.errors import Refusal, Unreachable
 from peer.events import Alarm, Skip
 from peer.membership.member_list import MemberList
@@ -168,9 +168,7 @@ class ExchangeStats:
         if refusal.reason in STRAY_REASONS:
             self.gate.record_outcome(partner, is_refused=True)
         if refusal.reason in TRANSIENT:
-            # The wait is random. Peers whose offers have blocked each other in a cycle would otherwise collide again.
-            rest_s = BUSY_REST_S * (1 + runtime.rng().random())
-            self.table.record_busy(partner, self.now(), max(retry_after_s, rest_s))
+            self.table.record_busy(partner, self.now(), retry_after_s)
         elif refusal.reason in OFFENSES:
             self.table.record_offense(partner, self.now())
         else:
