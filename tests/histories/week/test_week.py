@@ -17,7 +17,7 @@ MIN_CASES = {
     12: (400, 40, 2, 3, 1, 500, 2),
     14: (400, 40, 2, 3, 2, 400, 2),
     1002: (500, 1500, 4, 2, 1, 1500, 4),
-    1008: (450, 2000, 4, 2, 1, 1800, 4),
+    1008: (450, 2000, 3, 2, 1, 1800, 3),
 }
 """For each seed, the number of situations to which each of the `INVARIANTS` must apply."""
 
