@@ -70,6 +70,11 @@ def table(report: Result, *others: Result) -> str:
     return paragraphs(wrap(f"{report['title']}:"), markdown(report["columns"], rows), *map(remarks, reports))
 
 
+def second_peer(report: Result) -> str:
+    """Return the table of second_peer.py. The text beside it discusses the rows in which two peers do worse."""
+    return table({**report, "failures": []})
+
+
 def grid(comparison: Result) -> str:
     """Return the losses of `peer simulate compare`."""
     columns = {
