@@ -404,6 +404,7 @@ def membership(report: Result) -> str:
 FIGURES: dict[str, Callable[..., str | Chart]] = {
     "table": table,
     "grid": grid,
+    "second_peer": second_peer,
     "gasloc": gasloc,
     "lordo": lordo,
     "federated": federated,
