@@ -177,8 +177,13 @@ class AuxiliaryReplica(Replica):
         self._earned_rounds = min(1.0, self._earned_rounds + earned)
 
     def count_exchange(self, work: WorkCounter, slices: Sequence[int], slice_count: int) -> None:
-        """Count a delta that has been applied, and reset the momentum once every slice has caught up."""
-        super().count_exchange(work, slices, slice_count)
+        """Count a delta that has been applied, and reset the momentum once every slice has caught up.
+
+        During the warm-up, each delta overwrites the previous one, so the partner's work is not counted. The members
+        would otherwise take over a count of work that their weights never receive.
+        """
+        if self._applied_sweeps > WARMUP_SWEEPS:
+            super().count_exchange(work, slices, slice_count)
         self._slice_counts.update(slices)
         before, self._applied_sweeps = self._applied_sweeps, min(self._slice_counts[at] for at in range(slice_count))
         if before < CATCH_UP_SWEEPS <= self._applied_sweeps:

@@ -93,7 +93,7 @@ def test_a_peer_that_sees_the_dht_but_cannot_exchange_is_not_credited_with_the_w
 def test_all_continue_from_the_work_of_the_night(
     sleepers: int, departure: Departure, workers: int, has_auxiliary: bool
 ) -> None:
-    evening = 20 if has_auxiliary else 8  # An auxiliary peer first has to download the model, and to warm up.
+    evening = 14 if has_auxiliary else 8  # An auxiliary peer has downloaded the model by then, and is warming up.
     morning = evening + 20
     end = morning + (6 if has_auxiliary else 50)
     sleeper = Volunteer((Session(0, evening, departure), Session(morning + 1, end + 0.5)))
