@@ -41,6 +41,7 @@ from peer.replica.outer_rule import (
 from peer.replica.outer_step import local_update_norm, momentum_of, normalizes_updates, outer_step
 from peer.replica.round_clock import RoundClock
 from peer.replica.scratch import Scratch
+from peer.replica.second_moments import estimate_second_moments
 from peer.replica.state import (
     SCALARS,
     State,
@@ -187,6 +188,7 @@ class Replica:
         self._divergence: float | None = None
         self.outer = OuterSettings()
         self._steps_since_outer = 0
+        self._has_just_caught_up = False
         self._has_skipped_orthogonalization = False
         self._names = {weight: name for name, weight in state.weights.items()}
         self._losses: list[Tensor | float] = []
@@ -361,6 +363,10 @@ class Replica:
                 # Restore the unscaled values, because PyTorch schedulers use them to compute the next learning rate.
                 for group, key, value in scaled:
                     group[key] = value
+            if self._has_just_caught_up:
+                self._has_just_caught_up = False
+                with SuppressOutOfMemory():
+                    estimate_second_moments(self.optimizer)
             for hook in self.step_hooks:
                 hook()
             self.count_step(result if loss is None else loss, work)
@@ -785,6 +791,7 @@ class Replica:
         extra = own.extra | {OPTIMIZER_KEY: state.extra.get(OPTIMIZER_KEY), WEIGHT_KEY: 0.0}
         self.load_state(replace(state, step=own.step, work=own.work, shard=own.shard, extra=extra))
         self.set_round(state.round)
+        self._has_just_caught_up = True
 
     def set_round(self, round: int, gap_tokens: int = 0) -> None:
         """Move to the round of other peers, without changing the weights or their count.

@@ -3,7 +3,7 @@
 The blocks depend only on the names and shapes of the tensors, so every donor can serve every block. A trained weight x
 is sent together with its local update d = x − anchor, which determines the outer momentum. Both are quantized, and they
 take less than two bytes together. All other tensors are sent as float32. The inner optimizer's state is never sent,
-because it is rebuilt within a few steps.
+because it is rebuilt within a few steps (see also `peer.replica.second_moments`).
 """
 
 from __future__ import annotations

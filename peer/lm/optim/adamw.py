@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from peer.lm.optim.config import InnerConfig
+from peer.replica.second_moments import HAS_RARE_ROWS
 from peer.replica.state import Tensors
 
 _IN_LAYER = re.compile(r"(?:.*\.)?\d+\..+\.")
@@ -22,9 +23,10 @@ def parameter_groups(weights: Tensors, inner: InnerConfig) -> list[dict[str, Any
     vectors = [weight for weight in weights.values() if weight.ndim < 2]
     embeddings = [weight for name, weight in weights.items() if weight.ndim >= 2 and not _IN_LAYER.match(name)]
     matrices = [weight for name, weight in weights.items() if weight.ndim >= 2 and _IN_LAYER.match(name)]
+    embedding_lr = inner.lr * (inner.embedding_lr_scale or 1.0)
     return [
         {"params": matrices, "weight_decay": inner.weight_decay},
-        {"params": embeddings, "weight_decay": inner.weight_decay, "lr": inner.lr * (inner.embedding_lr_scale or 1.0)},
+        {"params": embeddings, "weight_decay": inner.weight_decay, "lr": embedding_lr, HAS_RARE_ROWS: True},
         {"params": vectors, "weight_decay": 0.0, "lr": inner.lr * (inner.vector_lr_scale or 1.0)},
     ]
 

@@ -16,7 +16,9 @@ from peer.lm.optim import INNER_OPTIMIZERS
 from peer.lm.optim.config import InnerConfig
 from peer.lm.training.placement import PartwiseOptimizer, state_sizes
 from peer.replica.orthogonalization import COEFFICIENTS, STEPS, orthogonalize
-from peer.replica.state import Tensors
+from peer.replica.replica import Replica
+from peer.replica.state import State, Tensors
+from peer.run.definition import Run
 from tests.lm.local_training import (
     LocalPeer,
     assert_equal,
@@ -165,3 +167,26 @@ def test_each_parameter_group_moves_by_its_own_learning_rate(optimizer: Any) -> 
     scales = {"wte.weight": 4, "lm_head.weight": 4, "h.0.wide.bias": 2, "scale": 2}
     for name, initial in parameters().items():
         torch.testing.assert_close(scaled[name] - initial, scales.get(name, 1) * (plain[name] - initial))
+
+
+@pytest.mark.parametrize("optimizer", INNER_OPTIMIZERS)
+def test_a_joiner_hardly_moves_the_row_of_a_token_that_it_has_not_seen(optimizer: Any) -> None:
+    def move_rows(has_joined: bool) -> tuple[float, float]:
+        """Return how far a frequent and an unseen token move in ten steps, relative to the learning rate."""
+        weights = parameters()
+        inner = replace(INNER, optimizer=optimizer, weight_decay=0.0, beta2=0.997)
+        replica = Replica(Run("joiner", rounds=100, inner_steps=100), State(weights), inner.build(weights))
+        if has_joined:
+            replica.catch_up(replace(replica.state, round=50))
+        for _ in range(10):
+            for weight in weights.values():
+                weight.grad = torch.ones_like(weight)
+            weights["lm_head.weight"].grad[-1] = 1e-4  # type: ignore[index]
+            replica.step()
+        moved = (parameters()["lm_head.weight"] - weights["lm_head.weight"]).detach().mean(1) / inner.lr
+        return float(moved[0]), float(moved[-1])
+
+    assert move_rows(has_joined=False) == pytest.approx((10, 10), rel=0.01)
+    frequent, unseen = move_rows(has_joined=True)
+    assert 8 < frequent < 10
+    assert unseen == pytest.approx(1, abs=0.01)  # The estimate comes from the first step, which is a plain one.
