@@ -347,7 +347,6 @@ def measure_full_size(options: Namespace, folder: Path) -> Report:
         round_seconds=seconds / rounds,
         inner_steps=None,
         data=replace(run.data, corpus=("moby-dick",)),
-        outer=replace(run.outer, orthogonalize=False),  # too slow without a GPU
         schedule=replace(run.schedule, warmup_rounds=0.1, decay_rounds=0.7 * rounds),
     )
     with connect_homes(folder, dict([*FULL_SIZE_HOMES.items()][: options.peers]), run) as rehearsal:

@@ -423,8 +423,7 @@ class Manifest(Run):
         Raises:
             ConfigError: If the optimizer name is unknown.
         """
-        outer = replace(self.outer, orthogonalize=self.outer.orthogonalize and name == "muon")
-        return replace(self, inner=replace(self.inner, optimizer=name), outer=outer).check()
+        return replace(self, inner=replace(self.inner, optimizer=name)).check()
 
     def with_max_speed(self, max_speed: float | None = None) -> Self:
         """Return a copy with the given `ExchangeConfig.max_speed`, by default its own or one for the model's size."""

@@ -20,7 +20,6 @@ import torch
 from torch import Tensor
 
 from peer.replica.buffer_roles import is_statistic
-from peer.replica.orthogonalization import as_wide
 from peer.replica.state import Tensors, shapes_of
 
 MAX_ASPECT_RATIO = 16
@@ -75,6 +74,11 @@ class Bases:
                 basis = next_basis(as_wide_matrix(local_update(weight)), old.to(weight))
             bases[name] = basis.to("cpu", copy=True)
         self.current = bases
+
+
+def as_wide(matrix: Tensor) -> Tensor:
+    """Return a view of the matrix, transposed if necessary so that it has no more rows than columns."""
+    return matrix if matrix.shape[0] <= matrix.shape[1] else matrix.mT
 
 
 def as_wide_matrix(tensor: Tensor) -> Tensor:

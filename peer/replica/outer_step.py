@@ -20,17 +20,14 @@ momentum, which follows the swarm's mean instead of the peer's own noise.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from dataclasses import replace
 
 import torch
 from torch import Tensor
 
 from peer.replica.buffer_roles import is_statistic
-from peer.replica.orthogonalization import as_tall, batch_by_shape, is_hidden_matrix, orthogonalize
-from peer.replica.precision import matmul_dtype
 from peer.replica.scratch import Scratch
-from peer.replica.state import State, SuppressOutOfMemory, l2_norm
+from peer.replica.state import State, l2_norm
 
 
 def momentum_of(optimizer: torch.optim.Optimizer) -> float:
@@ -49,48 +46,22 @@ def normalizes_updates(optimizer: torch.optim.Optimizer) -> bool:
 
 
 @torch.no_grad()
-def outer_step(
-    state: State, gain: float, rate: float, scratch: Scratch | None = None, orthogonalized: bool = False
-) -> int:
+def outer_step(state: State, gain: float, rate: float, scratch: Scratch | None = None) -> None:
     """Update the weights and the anchor in place.
 
-    An out-of-memory error cannot interrupt the step: it needs no memory other than `scratch`, except to orthogonalize,
-    which is skipped for matrices that do not fit. Non-finite weights do not reach the anchor, so the anchor can be used
-    to recover from them.
+    An out-of-memory error cannot interrupt the step, because it needs no memory other than `scratch`. Non-finite
+    weights do not reach the anchor, so the anchor can be used to recover from them.
 
     Args:
         state: Weights and anchor; contiguous float32 tensors of matching shapes. The anchor may be on the CPU.
         gain: The gain A. If it is 1, the weights are left unchanged.
         rate: The ratio Δt / T, in the range (0, 1].
         scratch: Buffers for temporary values. By default, they are allocated before anything is modified.
-        orthogonalized: See `OuterConfig.orthogonalize`.
-
-    Returns:
-        The number of matrices that were not orthogonalized for lack of memory.
     """
     scratch = scratch or Scratch(state.weights)
     momentum = (1 - 1 / gain) * rate
-    remaining = dict(state.weights)
-    trained = {name: each for name, each in remaining.items() if not is_statistic(name)}
-    hidden = {name: each for name, each in trained.items() if is_hidden_matrix(name, each.shape) and each.numel()}
-    skipped = 0
-    for names in batch_by_shape(hidden if orthogonalized and momentum else {}):
-        weights = [state.weights[name] for name in names]
-        anchors: Sequence[Tensor] = ()
-        directions: Sequence[Tensor] = ()
-        with SuppressOutOfMemory():
-            anchors = [state.anchor[name].to(weights[0].device, non_blocking=True) for name in names]
-            directions = _orthogonalize_updates(weights, anchors).unbind()
-        skipped += len(names) - len(directions)
-        for name, anchor, direction in zip(names, anchors, directions, strict=False):
-            weight = remaining.pop(name)
-            _step_tensor(weight, anchor, rate, 0.0, scratch)
-            as_tall(weight).add_(direction, alpha=momentum)
-            if anchor is not state.anchor[name]:
-                state.anchor[name].copy_(anchor)
-    for name, weight in remaining.items():
+    for name, weight in state.weights.items():
         _step_tensor(weight, state.anchor[name], rate, 0.0 if is_statistic(name) else momentum, scratch)
-    return skipped
 
 
 def _step_tensor(weights: Tensor, anchors: Tensor, rate: float, momentum: float, scratch: Scratch) -> None:
@@ -104,14 +75,6 @@ def _step_tensor(weights: Tensor, anchors: Tensor, rate: float, momentum: float,
             weight.add_(update, alpha=momentum)
         if is_offloaded:
             stored.copy_(anchor)  # This copy must be blocking, because the CPU may read the anchor immediately.
-
-
-def _orthogonalize_updates(weights: Sequence[Tensor], anchors: Sequence[Tensor]) -> Tensor:
-    """Return the polar factors of some local updates at the same norms, with shape (count, long side, short side)."""
-    updates = torch.stack([as_tall(weight - anchor) for weight, anchor in zip(weights, anchors, strict=True)])
-    directions = orthogonalize(updates.nan_to_num_(0.0, 0.0, 0.0), matmul_dtype(updates.device)).float()
-    norms, lengths = (torch.linalg.vector_norm(each, dim=(1, 2), keepdim=True) for each in (updates, directions))
-    return directions.mul_(norms / lengths).nan_to_num_(0.0, 0.0, 0.0)
 
 
 @torch.no_grad()

@@ -189,7 +189,6 @@ class Replica:
         self.outer = OuterSettings()
         self._steps_since_outer = 0
         self._has_just_caught_up = False
-        self._has_skipped_orthogonalization = False
         self._names = {weight: name for name, weight in state.weights.items()}
         self._losses: list[Tensor | float] = []
         self._speeds = SwarmSpeeds()
@@ -397,15 +396,8 @@ class Replica:
     def _outer_step(self) -> None:
         """Apply the momentum for the steps since the last outer step."""
         rate = min(1.0, self._steps_since_outer / self.outer.lag_steps)
-        skipped = outer_step(self.state, self.outer.gain, rate, self._scratch, self.run.outer.orthogonalize)
+        outer_step(self.state, self.outer.gain, rate, self._scratch)
         self._steps_since_outer = 0
-        if skipped and not self._has_skipped_orthogonalization:
-            self._has_skipped_orthogonalization = True
-            logger.warning(
-                "%s has too little memory to orthogonalize the outer step, so this peer's steps are less effective; "
-                "close other programs that use it",
-                self.device,
-            )
 
     def count_step(self, loss: Tensor | float | None, work: int) -> None:
         """Count an inner step."""

@@ -131,15 +131,14 @@ class OuterConfig:
             the batch size. Use about 8 to pretrain with AdamW or Muon on dozens of peers.
         weight_decay_tokens: Amount of work, in `Run.unit`, of the single-peer run for which the weight decay was tuned.
             The decay is divided by the square root of how many times as much the fastest peer does. 0 disables this.
-        orthogonalize: Whether the momentum moves each matrix of a hidden layer along its orthogonalized local update,
-            at the same norm (compare IsoLoCo, arXiv:2610.19064). This has been measured only with Muon.
+        orthogonalize: Has no effect. The signed definitions of runs before 0.9.0 contain it, and must stay readable.
     """
 
     gain: Annotated[float, Field(ge=1, le=100)] | Literal["auto"] = "auto"
     lag_rounds: Annotated[float, Field(ge=1e-3, le=1e6)] | Literal["auto"] = "auto"
     max_lr_scale: Annotated[float, Field(ge=1, le=100)] | Literal["auto"] = "auto"
     weight_decay_tokens: Annotated[int, Field(ge=0, le=MAX_TOKENS), BeforeValidator(toml.from_text(parse_count))] = 0
-    orthogonalize: bool = False
+    orthogonalize: bool | None = None
 
 
 @dataclass(frozen=True)

@@ -111,7 +111,7 @@ rank, size = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", 
 if args.timed:
     run = peer.Run("job", rounds=10_000, round_seconds=2, unit="rows")
 else:
-    outer = peer.OuterConfig(gain=2, orthogonalize=True)
+    outer = peer.OuterConfig(gain=2)
     run = peer.Run("job", rounds=6, inner_steps=5, unit="rows", outer=outer, schedule=peer.ScheduleConfig("cosine"))
 swarm = peer.Swarm(args.link or run, args.home, listen="127.0.0.1").open()  # before there is a process group
 assert swarm.run.name == "job" and swarm.link and swarm.peer_id

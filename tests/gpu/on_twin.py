@@ -218,11 +218,11 @@ def test_an_outer_step_does_not_block_the_host() -> None:
     assert COUNTS["op"] and not COUNTS["sync"]
 
 
-def test_an_orthogonalized_outer_step_moves_an_offloaded_anchor_once_in_each_direction() -> None:
+def test_an_outer_step_moves_an_offloaded_anchor_once_in_each_direction() -> None:
     offloaded, resident = (trainer("muon", offloaded=each).train(2).state for each in (True, False))
-    outer_step(resident, gain=2.0, rate=0.5, orthogonalized=True)
+    outer_step(resident, gain=2.0, rate=0.5)
     COUNTS.clear()
-    outer_step(offloaded, gain=2.0, rate=0.5, orthogonalized=True)
+    outer_step(offloaded, gain=2.0, rate=0.5)
     assert COUNTS["up"].total() == COUNTS["down"].total() == size_of(offloaded.anchor)
     assert COUNTS["sync"].total() == len(offloaded.anchor)
     assert_equal(flat(offloaded.anchor), flat(resident.anchor))
@@ -396,8 +396,8 @@ def run_benchmark_checks(folder: Path, *names: str) -> dict[str, str]:
 
 @pytest.mark.slow
 def test_the_benchmark_passes_on_a_correct_device(tmp_path: Path) -> None:
-    names = ("gradient", "adamw", "lordo", "muon", "orthogonalized", "offloading", "codec", "one-bit", "resuming")
-    assert list(run_benchmark_checks(tmp_path, *names).values()) == ["pass"] * 12
+    names = ("gradient", "adamw", "lordo", "muon", "offloading", "codec", "one-bit", "resuming")
+    assert list(run_benchmark_checks(tmp_path, *names).values()) == ["pass"] * 11
 
 
 @pytest.mark.slow
@@ -418,7 +418,7 @@ def test_the_benchmark_notices_if_the_allocator_has_no_limit(
     [
         ("_fft_c2c", lambda x: x.conj_physical(), "codec"),
         ("_fft_c2c", lambda x: x.conj_physical(), "one-bit"),
-        ("baddbmm", lambda x: 1.05 * x, "orthogonalized"),
+        ("baddbmm", lambda x: 1.5 * x, "muon"),
         ("_foreach_sqrt", lambda x: 1.01 * x, "adamw"),
         ("_to_copy", lambda x: x.bfloat16().half() if x.dtype == torch.float16 else x, "gradient in fp16"),
         ("mm", lambda x: x.bfloat16().to(x.dtype), "gradient in fp32"),

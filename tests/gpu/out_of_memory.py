@@ -26,9 +26,7 @@ from peer.errors import OutOfMemory, ProtocolError
 from peer.lm.optim.config import InnerConfig
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.checkpoints.checkpointer import Checkpointer
-from peer.replica.outer_step import outer_step
 from peer.replica.replica import Replica
-from peer.replica.scratch import Scratch
 from peer.replica.state import SCALARS, State, Tensors
 from peer.replica.validator import Validator
 from peer.replica.weights_view import WeightsView
@@ -40,7 +38,6 @@ from peer.system.event_log import EventLog
 from peer.system.home import Home
 from tests.support.false_claims import claim
 from tests.support.memory_swarm import MemorySwarm, real_time_run, saved_state
-from tests.support.messages import collect_messages
 from tests.support.second_device import twin
 from tests.support.second_device.twin import CARD
 from tests.support.tensors import Pair, normal
@@ -222,33 +219,6 @@ def test_a_delta_is_applied_completely_or_not_at_all(codec: str, offloaded: bool
     found = outcomes(prepare)
     assert "before" not in found
     assert found.count("after") > 4
-
-
-@pytest.mark.parametrize("offloaded", [False, True])
-def test_an_outer_step_that_cannot_orthogonalize_is_a_plain_one(offloaded: bool) -> None:
-    def prepare(orthogonalized: bool = True) -> tuple[Peer, Callable[[], object]]:
-        peer = Peer(offloaded=offloaded)
-        scratch = Scratch(peer.weights)
-        return peer, lambda: outer_step(peer.state, 2.0, 0.5, scratch, orthogonalized)
-
-    plain, step_plainly = prepare(orthogonalized=False)
-    step_plainly()
-    for first in (0, 5, 15):
-        peer, step = prepare()
-        with failing(first.__le__) as failed:
-            step()
-        assert failed and fingerprint(peer.state) == fingerprint(plain.state)
-
-
-def test_a_peer_warns_once_that_it_cannot_orthogonalize() -> None:
-    peer = Peer()
-    peer.replica.run = replace(RUN, outer=replace(RUN.outer, orthogonalize=True))
-    messages = collect_messages()
-    for is_full, warnings in ((False, 0), (True, 1), (True, 1)):
-        peer.step()
-        with failing(lambda number: is_full):  # noqa: B023
-            peer.replica.end_round()
-        assert len(messages) == warnings
 
 
 def test_the_measurement_of_a_delta_does_not_interrupt_a_step() -> None:

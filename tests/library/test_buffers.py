@@ -182,7 +182,7 @@ def test_a_lone_peer_updates_its_buffers_as_plain_training_does_despite_the_oute
     plain = Quantizer()
     for step in range(20):
         plain(clustered_batch(step))
-    run = replace(RUN, outer=peer.OuterConfig(gain=3, orthogonalize=True))
+    run = replace(RUN, outer=peer.OuterConfig(gain=3))
     for steps in (range(8), range(8, 20)):  # with a restart, and with a closure, as in Lightning
         with open_swarm(tmp_path, run) as swarm:
             opt = wrap(swarm, model := Quantizer(), ROLES)

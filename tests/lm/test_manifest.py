@@ -115,13 +115,8 @@ def test_run_id_matches_older_versions(tmp_path: Path) -> None:
     run = dataclasses.replace(Manifest.preset(str(path)), outer=OuterConfig(gain=2.0))
     run = dataclasses.replace(run, exchange=dataclasses.replace(run.exchange, max_speed=None))
     older = run.to_toml().replace('max_lr_scale = "auto"\n', "").replace("equal_weights = false\n", "")
-    older = older.replace("weight_decay_tokens = 0\n", "").replace("orthogonalize = false\n", "")
+    older = older.replace("weight_decay_tokens = 0\n", "")
     assert Manifest.parse(older.replace("non_iid = false\n", "")).run_id == "33434c48614a8cac5b04d7b5bc09806d"
-
-
-def test_only_muon_orthogonalizes_the_outer_momentum() -> None:
-    preset = Manifest.preset("gpt-125m")
-    assert [preset.with_optimizer(name).outer.orthogonalize for name in ("muon", "adamw")] == [True, False]
 
 
 def test_a_tokenizer_file_is_identified_by_its_content(tmp_path: Path) -> None:

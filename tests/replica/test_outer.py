@@ -77,27 +77,6 @@ def test_a_steady_movement_is_multiplied_by_the_gain(gain: float, rate: float) -
     assert_close(state.weights["x"] - before, gain * movement)
 
 
-@pytest.mark.parametrize("shape", [(8, 24), (24, 8)])
-def test_the_orthogonalized_momentum_follows_the_polar_factor_of_hidden_matrices_only(shape: tuple[int, int]) -> None:
-    generator = torch.Generator().manual_seed(0)
-    update = (
-        torch.randn(shape, generator=generator)
-        * torch.logspace(0, 1, shape[1])
-        * torch.logspace(0, 1, shape[0])[:, None]
-    )
-    weights = {"h.0.mlp.weight": update.clone(), "h.1.mlp.weight": torch.zeros(shape), "wte.weight": update.clone()}
-    state = State(weights, anchor={name: torch.zeros(shape) for name in weights})
-    outer_step(state, gain=2.0, rate=0.5, orthogonalized=True)
-    left, _, right = torch.linalg.svd(update, full_matrices=False)
-    moved = weights["h.0.mlp.weight"] - update
-    assert float(moved.norm()) == pytest.approx(0.25 * float(update.norm()), rel=1e-4)
-    similarity = [torch.cosine_similarity(each.flatten(), (left @ right).flatten(), 0) for each in (moved, update)]
-    assert similarity[0] > 0.97 > 0.85 > similarity[1]
-    torch.testing.assert_close(weights["wte.weight"], 1.25 * update)
-    torch.testing.assert_close(state.anchor["h.0.mlp.weight"], 0.5 * update)
-    assert not weights["h.1.mlp.weight"].any()
-
-
 def test_a_gain_of_1_preserves_even_negative_zero() -> None:
     weights = {"x": torch.tensor([-0.0, 1.0]), "scalar": torch.tensor(-0.0)}
     outer_step(state_of(weights), gain=1.0, rate=0.5)

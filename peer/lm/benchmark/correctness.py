@@ -34,16 +34,11 @@ from peer.system import gpu_usage
 CPU = torch.device("cpu")
 SEED = bytes(16)
 STEPS = 3
-OUTER_SHAPES = ((768, 768), (768, 2048), (2048, 768))
-
 MAX_GRADIENT_ERROR = {torch.float32: 1e-3, torch.float16: 5e-3, torch.bfloat16: 4e-2}
 """Relative error of a gradient. In the 16-bit formats, this is about four times the error measured on a CPU."""
 
 MAX_UPDATE_ERROR = {"adamw": 1e-3, "lordo": 1e-2, "muon": 1e-1}
 """Relative error of an optimizer's update. On a GPU, Muon orthogonalizes in 16 bits."""
-
-MAX_ORTHOGONALIZATION_ERROR = 0.1
-"""Relative error of an outer step. In bfloat16, this is ten times the error measured on a CPU."""
 
 MAX_DECODING_ERROR = 1e-5
 
@@ -84,23 +79,9 @@ def check_optimizer(name: str, backend: Backend, folder: Path) -> Result:
     return compare("relative error", error, MAX_UPDATE_ERROR[name])
 
 
-def check_orthogonalization(backend: Backend, folder: Path) -> Result:
-    """Compare an orthogonalized outer step with that of the CPU, given the same local update."""
-
-    def move(device: torch.device) -> Tensor:
-        generator = torch.Generator().manual_seed(0)
-        updates = {f"layers.0.{shape}.weight": torch.randn(shape, generator=generator) for shape in OUTER_SHAPES}
-        weights = {name: torch.zeros_like(each, device=device) for name, each in updates.items()}
-        anchor = {name: -each.to(device) for name, each in updates.items()}
-        outer_step(State(weights, anchor), gain=2.0, rate=0.5, orthogonalized=True)
-        return _flatten(weights)
-
-    return compare("relative error", _distance(move(backend.device), move(CPU)), MAX_ORTHOGONALIZATION_ERROR)
-
-
 def check_offloading(backend: Backend, folder: Path) -> Result:
     """Check that offloading the optimizers' state does not change their result. Muon uses AdamW for the embeddings."""
-    update = partial(_update, "muon", backend.device, orthogonalized=True)
+    update = partial(_update, "muon", backend.device)
     return compare("relative difference", _distance(update(is_offloaded=True), update()), 0.0)
 
 
@@ -216,7 +197,7 @@ def _gradient(accumulator: GradientAccumulator, run: Manifest) -> Tensor:
 
 
 @torch.no_grad()
-def _update(optimizer: str, device: torch.device, is_offloaded: bool = False, orthogonalized: bool = False) -> Tensor:
+def _update(optimizer: str, device: torch.device, is_offloaded: bool = False) -> Tensor:
     """Return the change of the weights in some steps with fixed random gradients."""
     run = demo_run()
     weights = trained_parameters(build_model(run.config, run.seed).to(device))
@@ -229,7 +210,7 @@ def _update(optimizer: str, device: torch.device, is_offloaded: bool = False, or
         for weight in weights.values():
             weight.grad = torch.randn(weight.shape, generator=generator).to(device)
         steps.step()
-    outer_step(State(weights, anchor), gain=2.0, rate=0.5, orthogonalized=orthogonalized)
+    outer_step(State(weights, anchor), gain=2.0, rate=0.5)
     return _flatten(weights) - before
 
 

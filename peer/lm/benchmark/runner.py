@@ -89,7 +89,6 @@ def list_checks(backend: Backend, model: str | None = None) -> Iterator[tuple[st
             yield f"gradient of a layer of {name}", partial(correctness.check_preset_gradient, name, backend)
         for name in correctness.MAX_UPDATE_ERROR:
             yield f"{name} and the outer step", partial(correctness.check_optimizer, name, exact)
-        yield "orthogonalized outer step", partial(correctness.check_orthogonalization, exact)
         yield "offloading", partial(correctness.check_offloading, exact)
         yield "running out of memory", partial(correctness.check_out_of_memory, exact)
         yield "another program on the GPU", partial(correctness.check_yielding, exact)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from peer.lm.optim.adamw import parameter_groups
 from peer.lm.optim.config import InnerConfig
+from peer.lm.optim.orthogonalization import is_hidden_matrix
 from peer.lordo import LoRDO
-from peer.replica.orthogonalization import is_hidden_matrix
 from peer.replica.state import Tensors
 
 

@@ -14,8 +14,8 @@ from torch import nn
 from peer.lm.manifest import Manifest
 from peer.lm.optim import INNER_OPTIMIZERS
 from peer.lm.optim.config import InnerConfig
+from peer.lm.optim.orthogonalization import COEFFICIENTS, STEPS, orthogonalize
 from peer.lm.training.placement import PartwiseOptimizer, state_sizes
-from peer.replica.orthogonalization import COEFFICIENTS, STEPS, orthogonalize
 from peer.replica.replica import Replica
 from peer.replica.state import State, Tensors
 from peer.run.definition import Run

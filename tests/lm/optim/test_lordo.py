@@ -17,10 +17,10 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.optim.config import InnerConfig
 from peer.lm.optim.lordo import lordo
+from peer.lm.optim.orthogonalization import is_hidden_matrix
 from peer.lordo import low_rank_state, low_rank_step, rotate
-from peer.replica.bases import initial_basis, next_basis
+from peer.replica.bases import as_wide, initial_basis, next_basis
 from peer.replica.checkpoints import checkpoint
-from peer.replica.orthogonalization import as_wide, is_hidden_matrix
 from tests.lm.local_training import (
     LocalPeer,
     delta_of_ones,

@@ -11,10 +11,10 @@ from torch.profiler import ProfilerActivity, profile
 
 from peer.lm.models import causal_lm
 from peer.lm.models.configs import resolve_config
+from peer.lm.optim.orthogonalization import is_hidden_matrix
 from peer.lm.training import placement
 from peer.lm.training.placement import Placement, choose_placement, pass_bytes, state_sizes
 from peer.lm.training.trainer import Trainer
-from peer.replica.orthogonalization import is_hidden_matrix
 from peer.replica.state import State, shapes_of
 from tests.lm.local_training import (
     LocalPeer,

@@ -1,4 +1,4 @@
-"""Orthogonalization of the updates of hidden matrices, which Muon and the outer step have in common."""
+"""The matrices of hidden layers, and the orthogonalization that Muon applies to their updates."""
 
 from __future__ import annotations
 
@@ -29,11 +29,6 @@ def is_hidden_matrix(name: str, shape: tuple[int, ...]) -> bool:
     Embeddings and output heads are not considered hidden matrices, even if they are numbered ("lm_heads.0.weight").
     """
     return len(shape) == 2 and _HIDDEN.fullmatch(name) is not None
-
-
-def as_wide(matrix: Tensor) -> Tensor:
-    """Return a view of the matrix, transposed if necessary so that it has no more rows than columns."""
-    return matrix if matrix.shape[0] <= matrix.shape[1] else matrix.mT
 
 
 def as_tall(matrix: Tensor) -> Tensor:
