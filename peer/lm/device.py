@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import torch
 
 from peer.errors import ConfigError, OutOfMemory
-from peer.replica.precision import matmul_dtype
+from peer.lm.precision import matmul_dtype
 from peer.replica.state import is_out_of_memory
 from peer.system import siblings
 from peer.system.installation import Installation

@@ -8,7 +8,7 @@ import torch
 from peer.errors import ConfigError
 from peer.lm.daemon.config import Config
 from peer.lm.device import DTYPES, choose_backend, choose_device
-from peer.replica.precision import amd_dtype, matmul_dtype, nvidia_dtype
+from peer.lm.precision import amd_dtype, matmul_dtype, nvidia_dtype
 
 
 def test_missing_device_error_suggests_an_available_one() -> None:

@@ -34,6 +34,7 @@ from peer.system import gpu_usage
 CPU = torch.device("cpu")
 SEED = bytes(16)
 STEPS = 3
+
 MAX_GRADIENT_ERROR = {torch.float32: 1e-3, torch.float16: 5e-3, torch.bfloat16: 4e-2}
 """Relative error of a gradient. In the 16-bit formats, this is about four times the error measured on a CPU."""
 

@@ -10,7 +10,7 @@ import torch
 from peer.lm.optim.adamw import adamw
 from peer.lm.optim.config import InnerConfig
 from peer.lm.optim.orthogonalization import as_tall, batch_by_shape, is_hidden_matrix, orthogonalize
-from peer.replica.precision import matmul_dtype
+from peer.lm.precision import matmul_dtype
 from peer.replica.state import Tensors
 
 MOMENTUM = 0.95
