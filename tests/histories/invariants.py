@@ -148,7 +148,7 @@ def trained_models_are_kept(history: History) -> Iterator[Case]:
             held = [
                 progress
                 for time_s, progress in holder.progress
-                if not _may_be_rolled_back(history, holder, time_s)
+                if not (_may_be_rolled_back(history, holder, time_s) or _is_outweighed_early(holder, time_s))
                 and (holder is life or history.contact_s(life, holder, time_s, life.trained_until_s) >= NOTICE_S)
             ]
             if held and _is_clearly_worse(final, max(held)):
@@ -524,6 +524,18 @@ def _may_be_rolled_back(history: History, life: Life, time_s: float) -> bool:
         return False
     ordered_s = min(at_s for at_s, amendment in history.amendments if amendment.rollback == rollback)
     return not any(ordered_s <= at_s < time_s for at_s, _ in life.logged("state-decision", replaced=True))
+
+
+def _is_outweighed_early(life: Life, time_s: float) -> bool:
+    """Return whether a peer later moves more than halfway to a partner that has completed at most one round.
+
+    Peers that are at most `max_lag` rounds apart average, and the faster one prevails even if it is the one behind.
+    That loses at most those rounds, but at the beginning of a run they are all the training that there is.
+    """
+    return any(
+        at_s >= time_s and record["weight"] > 1 / 2 and record["partner_round"] <= 1 < record["round"]
+        for at_s, record in life.logged("exchange")
+    )
 
 
 def _is_injected(error: BaseException | None) -> bool:

@@ -52,6 +52,7 @@ MENDED_SEEDS = {
     5616: "a member measures its download until the run has ended",
     5769: "a script cannot sign the end of the run",
     5957: "an organizer whose clock is ahead leaves before it has corrected the start",
+    6076: "a fast peer whose fourth step outlasts the run outweighs the holder of the model",
 }
 
 MIN_APPLIED = {
