@@ -499,7 +499,7 @@ class Averager:
         exchange.protocol = ExchangeProtocol(
             is_initiator, layout, exchange.exchange_id, exchange.check_delta, answer.swapped
         )
-        exchange.protocol.own_work = self._replica.state.counter.select(slices, self._model.count)
+        exchange.protocol.own_work = self._replica.select_work(slices, self._model.count)
         exchange.protocol.parse_work = partial(parse_partner_work, self._members, exchange.protocol.own_work)
         exchange.is_encoder = exchange.protocol.is_encoder
         slice_bytes = self._model.one_bit_bytes[exchange.is_encoder] if answer.one_bit else self._model.slice_bytes

@@ -176,14 +176,19 @@ class AuxiliaryReplica(Replica):
         earned = LAGS_PER_SWEEP * (self.limits.max_lag + 1) * sweeps
         self._earned_rounds = min(1.0, self._earned_rounds + earned)
 
-    def count_exchange(self, work: WorkCounter, slices: Sequence[int], slice_count: int) -> None:
-        """Count a delta that has been applied, and reset the momentum once every slice has caught up.
+    @property
+    def _is_warming_up(self) -> bool:
+        return self._applied_sweeps <= WARMUP_SWEEPS
 
-        During the warm-up, each delta overwrites the previous one, so the partner's work is not counted. The members
-        would otherwise take over a count of work that their weights never receive.
-        """
-        if self._applied_sweeps > WARMUP_SWEEPS:
-            super().count_exchange(work, slices, slice_count)
+    def select_work(self, slices: Sequence[int], slice_count: int) -> WorkCounter:
+        """Return no work during the warm-up, in which this peer copies its partners without moving them."""
+        return WorkCounter() if self._is_warming_up else super().select_work(slices, slice_count)
+
+    def count_exchange(self, work: WorkCounter, slices: Sequence[int], slice_count: int) -> None:
+        """Count a delta that has been applied, and reset the momentum once every slice has caught up."""
+        if self._is_warming_up:  # The delta has overwritten these slices.
+            self.state.counter = self.state.counter.clear(slices, slice_count)
+        super().count_exchange(work, slices, slice_count)
         self._slice_counts.update(slices)
         before, self._applied_sweeps = self._applied_sweeps, min(self._slice_counts[at] for at in range(slice_count))
         if before < CATCH_UP_SWEEPS <= self._applied_sweeps:

@@ -411,6 +411,10 @@ class Replica:
         self.state.counter = self.state.counter.add(self._peer_id, math.ceil(believed))
         self.weights_status = "trained"
 
+    def select_work(self, slices: Sequence[int], slice_count: int) -> WorkCounter:
+        """Return the work that an exchange of some slices brings to the partner. Any thread may call it."""
+        return self.state.counter.select(slices, slice_count)
+
     def count_exchange(self, work: WorkCounter, slices: Sequence[int], slice_count: int) -> None:
         """Add the partner's work to the counter after its delta has been applied."""
         self.state.counter = self.merge_work(self.state.counter, work, slices, slice_count)

@@ -80,6 +80,12 @@ class WorkCounter:
         """Return the rows that accompany an exchange of some of the model's `slice_count` slices."""
         return WorkCounter(self._keys, self._expand(self._keys, slice_count)[list(slices)])
 
+    def clear(self, slices: Sequence[int], slice_count: int) -> WorkCounter:
+        """Return the counter without any work in some slices."""
+        counts = self._expand(self._keys, slice_count)
+        counts[list(slices)] = 0
+        return WorkCounter(self._keys, counts)
+
     def merge(
         self,
         rows: WorkCounter,
