@@ -378,8 +378,11 @@ class Ending:
         own = self._replica.summary
         if own.stage < Stage.UNCONFIRMED or self._replica.clock.stage is not Stage.FOLLOWING:
             return False
-        online = [each.summary for each in self._find_online() if not self._members.is_auxiliary(each.peer_id)]
-        return any(each.stage in (Stage.TRAINING, Stage.ENDED) and each.tokens > own.tokens for each in online)
+        online = [each for each in self._find_online() if not self._members.is_auxiliary(each.peer_id)]
+        # A member has no record while it downloads. If that fails, it returns and trains on with less work.
+        is_training = any(each.summary.stage is Stage.TRAINING and each.claims.tokens_per_s for each in online)
+        counts = [each.summary.tokens for each in online if each.summary.stage in (Stage.TRAINING, Stage.ENDED)]
+        return (is_training and own.stage is Stage.FINAL) or max(counts, default=0) > own.tokens
 
     @property
     def _awaits_rollback(self) -> bool:

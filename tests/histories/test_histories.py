@@ -53,6 +53,7 @@ MENDED_SEEDS = {
     5769: "a script cannot sign the end of the run",
     5957: "an organizer whose clock is ahead leaves before it has corrected the start",
     6076: "a fast peer whose fourth step outlasts the run outweighs the holder of the model",
+    6555: "a loop has ended early while the others were downloading in vain",
 }
 
 MIN_APPLIED = {
