@@ -91,8 +91,8 @@ def test_every_command_of_the_runbook_has_its_effect(tmp_path: Path) -> None:
 
 @pytest.mark.realtime
 def test_every_command_of_the_readme_and_the_package_example_work(tmp_path: Path) -> None:
-    # CI runs the targets of make, and test_install_script.py runs the installer.
-    readme = re.sub(r"(?m)^\$ (make|sh install\.sh) .*\n", "", (ROOT / "README.md").read_text())
+    # CI runs the targets of make, test_install_script.py runs the installer, and tests/compose runs the containers.
+    readme = re.sub(r"(?m)^\$ (make|docker|sh install\.sh) .*\n", "", (ROOT / "README.md").read_text())
     stand_ins = {
         "$ peer doctor": "$ peer doctor --model gpt-nano",
         "$ peer swarm": "$ peer swarm --peers 1 --rounds 1",

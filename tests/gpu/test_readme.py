@@ -44,7 +44,7 @@ def test_no_command_is_forgotten() -> None:
 def section(heading: str) -> list[Step]:
     """Return a section's steps without their comments, except the installation."""
     found = [replace(step, command=step.command.partition(" #")[0].strip()) for step in steps(SECTIONS[heading])]
-    return [step for step in found if not step.command.startswith(("make ", "sh install.sh"))]
+    return [step for step in found if not step.command.startswith(("make ", "docker ", "sh install.sh"))]
 
 
 @contextmanager
