@@ -184,6 +184,8 @@ class Ending:
             if self._record_progress(partners):
                 progress_s = runtime.monotonic()
                 await self._follow_round(partners)
+            elif partners and min(each.round for each in partners) > replica.status.round:
+                await self._follow_round(partners)  # The partner that this peer has waited for is gone.
             if self._record_distances(convergence, by_partner, partners):
                 progress_s = runtime.monotonic()
             left_s = progress_s + self._patience_s + self._absence_s - runtime.monotonic()
