@@ -297,7 +297,8 @@ def all_peers_agree_in_the_end(history: History) -> Iterator[Case]:
         return  # Groups have finished at different times, and a confirmed model is never given up.
     for life in last_lives:
         is_better = any(_has_kept_better(history, *pair) for pair in permutations(last_lives, 2))
-        yield None if life.is_one_model or is_better else f"{life.name} has not confirmed its model"
+        is_excused = is_better or _is_truly_degraded(history, life, reporters)
+        yield None if life.is_one_model or is_excused else f"{life.name} has not confirmed its model"
 
 
 def peers_in_contact_converge(history: History) -> Iterator[Case]:
@@ -470,6 +471,18 @@ def _has_kept_better(history: History, life: Life, partner: Life) -> bool:
     plan = history.plan
     is_better = plan.task.loss(partner.model) > (1 + BETTER) * plan.task.loss(life.model)
     return (is_better and not life.is_one_model) or history.has_kept_more_work(life)
+
+
+def _is_truly_degraded(history: History, life: Life, reporters: list[Life]) -> bool:
+    """Return whether a peer holds the final model, but reports with reason that an earlier one of its own was better.
+
+    Peers that were apart for at most `max_lag` rounds average, even if one side has made most of the progress.
+    """
+    if life.model is None or not life.logged("stop", verdict="degraded"):
+        return False
+    held = [progress for each in history.lives if each.peer == life.peer for _, progress in each.progress]
+    is_worse = history.plan.task.progress(life.model) < max(held) - 2 * BETTER
+    return is_worse and any(_are_equal(history, life, each) for each in reporters)
 
 
 def _is_clearly_worse(progress: float, reference: float) -> bool:

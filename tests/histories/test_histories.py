@@ -54,6 +54,8 @@ MENDED_SEEDS = {
     5957: "an organizer whose clock is ahead leaves before it has corrected the start",
     6076: "a fast peer whose fourth step outlasts the run outweighs the holder of the model",
     6555: "a loop has ended early while the others were downloading in vain",
+    6778: "a loop has ended early, and the last peer that trains falls silent",
+    6858: "the fastest peer is cut off for the whole run, and the final model is worse than its own",
 }
 
 MIN_APPLIED = {

@@ -85,10 +85,15 @@ def peers_in_contact_share_one_model(seen: Observations) -> Iterator[Case]:
 
 
 def counts_match_the_weights(seen: Observations) -> Iterator[Case]:
-    """A peer's count is within a quarter of the traced work in its weights, apart from the last few sweeps."""
-    for sample in seen.samples:
+    """A peer's count is within a quarter of the traced work in its weights, apart from the last few sweeps.
+
+    A step has its tracer in one slice, so for a sweep it may be counted in the other slices without leaving a trace.
+    """
+    ledger = seen.task.ledger
+    for index, sample in enumerate(seen.samples):
+        arriving = ledger.select((index - SWEEP_ROUNDS <= ledger.periods) & (ledger.periods <= index)).steps
         for each in sample.online:
-            low, high = each.work.bound_count(SWEEP_ROUNDS)
+            low, high = each.work._replace(arriving=arriving).bound_count(SWEEP_ROUNDS)
             if not low <= each.counted <= high:
                 yield f"{_when(sample)} {each.life.name} counts {each.counted}, but its weights hold {each.work.total}"
             yield None
