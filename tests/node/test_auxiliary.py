@@ -126,11 +126,12 @@ def test_members_use_their_allowance_for_one_bit_exchanges_although_offers_are_r
         swarm.start_server()
         await asyncio.sleep(100)
         since_s = runtime.monotonic()
-        await asyncio.sleep(60)
+        # The neighbors get their share in one burst per `RECENT_EXCHANGES`, which take this long.
+        await asyncio.sleep(110)
         sent_bytes = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, None, since_s))
-        assert 8 * sent_bytes > 0.9 * len(members) * 60 * swarm.upload
+        assert 8 * sent_bytes > 0.9 * len(members) * 110 * swarm.upload
         slices = sum(each["slices"] for name in members for each in swarm.exchanges(name, SERVER, since_s))
-        assert slices > 0.85 * LIMITED_SHARE * 2.5 * len(members) * 60  # The upload pays for 2.5 slices per second.
+        assert slices > 0.85 * LIMITED_SHARE * 2.5 * len(members) * 110  # The upload pays for 2.5 slices per second.
 
     play(tmp_path, scenario, run=replace(RUN, exchange=ExchangeConfig(per_round=20)))
 
