@@ -31,14 +31,15 @@ from peer.replica.replica import Replica, RoundStats, WeightDelta
 from peer.replica.state import State, copy_tensors
 from peer.run.definition import Run
 
-WEIGHT_RATIO, MIN_SHARE = 4.0, 1 / 4
+WEIGHT_RATIO, MIN_SHARE = 4.0, 1 / 2
 """An auxiliary peer's work weight is this multiple of the largest member's, or this fraction of the total if more.
 
 A larger swarm needs a heavier partner, because the number of exchanges that can be open on one slice without
-overshooting grows with the weight.
+overshooting grows with the weight. With half of the total, each member can have a third of its slices in exchanges,
+which keeps its uplink busy.
 """
 
-SWEEPS_PER_WEIGHT = 3.0
+SWEEPS_PER_WEIGHT = 1.5
 """Limits the work weight of an auxiliary peer that exchanges too rarely to stay close to the swarm's mean.
 
 To have k times the work weight of the fastest member, it must complete sweeps `SWEEPS_PER_WEIGHT` × k times as fast as
