@@ -61,11 +61,10 @@ class SynchronousConfig:
     Attributes:
         lr: Outer learning rate η.
         momentum: Outer momentum γ.
-        overlap: Whether DiLoCo trains while it communicates. Unless `is_delayed` is set, the mean update still arrives
-            at once, so the result is an upper bound for methods such as Streaming DiLoCo.
-        is_delayed: Whether the mean update of a round is applied only at the end of the next round.
-        lookahead: While a delayed update is under way, each peer adds this multiple of its own update to the shared
-            weights. With 1, it keeps its local progress, as in CoCoD-SGD (arXiv:1906.12043).
+        overlap: Whether DiLoCo trains while it communicates. Without `fragments`, the mean update still arrives at
+            once, so the result is an upper bound for methods that overlap the two.
+        fragments: Number of parts of the model that Streaming DiLoCo averages in turn, or 0. The mean update of each
+            arrives 1 / `fragments` of a round late. It requires `overlap`.
     """
 
     __pydantic_config__ = toml.CHECKED
@@ -73,8 +72,7 @@ class SynchronousConfig:
     lr: Annotated[float, Field(ge=1e-6, le=100)] = 1.0
     momentum: Annotated[float, Field(ge=0, le=0.9999)] = 0.0
     overlap: bool = False
-    is_delayed: bool = False
-    lookahead: Annotated[float, Field(ge=0, le=100)] = 1.0
+    fragments: Annotated[int, Field(ge=0, le=64)] = 0
 
 
 SYNCHRONOUS = {
@@ -127,6 +125,8 @@ class Experiment:
             raise ConfigError(f"the number of peers must be between 1 and {MAX_PEERS}, but got {self.peers}")
         if self.graph != "one-peer" and self.algorithm not in ("gasloc", "dadam"):
             raise ConfigError(f"graph only applies to gasloc and dadam; remove this setting for {self.algorithm}")
+        if self.outer and self.outer.fragments and not (self.outer.overlap and self.algorithm.startswith("diloco")):
+            raise ConfigError("fragments only applies to diloco and diloco-4bit, together with overlap = true")
         if not 1 <= self.evaluations <= self.run.rounds:
             raise ConfigError(f"evaluations must be between 1 and {self.run.rounds}, but got {self.evaluations}")
         if self.non_iid and len(self.run.data.corpus) > 1:

@@ -9,6 +9,7 @@ weights at the start of the round, and y denotes the weights after the inner ste
     DAdam        g_i = mean(x_j) − x_i + (y_i − x_i)         decentralized Adam; no momentum by default
 
 Methods that average over all peers use the auxiliary peers of the links, if there are any, as parameter servers.
+`peer.simulation.streaming` has the outer step of Streaming DiLoCo.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ import random
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
+from functools import partial
+from statistics import fmean
 
 import torch
 from torch import Tensor
@@ -28,6 +31,7 @@ from peer.replica.state import size_of
 from peer.simulation.compressed_updates import all_reduce_4bit
 from peer.simulation.config import SYNCHRONOUS, Graph, SynchronousConfig
 from peer.simulation.network_model import allreduce_bytes
+from peer.simulation.streaming import StreamingOuterOptimizer
 from peer.simulation.virtual_peers import VirtualPeer, World
 
 Neighborhood = tuple[int, ...]
@@ -38,14 +42,13 @@ class OuterOptimizer:
     """The state that one peer keeps between rounds. Its tensors are flat vectors over all parameters.
 
     Attributes:
-        start: The weights at the start of the round, without those of `look_ahead`.
+        start: The weights at the start of the round.
     """
 
     def __init__(self, peer: VirtualPeer, replica: Replica, config: SynchronousConfig) -> None:
         self._peer = peer
         self._replica = replica
         self.start = self.weights()
-        self._ahead = torch.zeros_like(self.start)
         nesterov = config.momentum > 0
         self._sgd = torch.optim.SGD([self.start], config.lr, config.momentum, nesterov=nesterov, maximize=True)
 
@@ -56,31 +59,29 @@ class OuterOptimizer:
 
     def local_update(self) -> Tensor:
         """Return the change of the weights since the start of the round."""
-        return self.weights() - self.start - self._ahead
+        return self.weights() - self.start
 
     @torch.no_grad()
+    def load_weights(self, weights: Tensor) -> None:
+        """Replace the peer's current weights."""
+        for parameter, value in self._split(weights).items():
+            parameter.copy_(value)
+
     def step(self, update: Tensor) -> None:
         """Take the outer step and begin the next round."""
-        replica = self._replica
-        if hasattr(replica.optimizer, "end_round"):
-            replica.optimizer.end_round(self._split(update).__getitem__)
-        self.apply(update)
-        replica.clock.next_round()
-
-    @torch.no_grad()
-    def apply(self, update: Tensor) -> None:
-        """Take the outer step, which replaces the peer's weights."""
         self.start.grad = update
         self._sgd.step()
         self._sgd.zero_grad()
-        self.look_ahead(torch.zeros_like(update))
+        self.load_weights(self.start)
+        self.end_round(update)
 
     @torch.no_grad()
-    def look_ahead(self, offset: Tensor) -> None:
-        """Let the peer begin the round at an offset from `start`."""
-        self._ahead = offset
-        for parameter, value in self._split(self.start + offset).items():
-            parameter.copy_(value)
+    def end_round(self, update: Tensor) -> None:
+        """Begin the next round. LoRDO computes its new basis from `update`."""
+        replica = self._replica
+        if hasattr(replica.optimizer, "end_round"):
+            replica.optimizer.end_round(self._split(update).__getitem__)
+        replica.clock.next_round()
 
     def catch_up(self, donor: OuterOptimizer) -> None:
         """Download the donor's weights and optimizer state."""
@@ -91,7 +92,6 @@ class OuterOptimizer:
         self._replica.catch_up(replace(source.state, inner=low_rank))
         donor._peer.sent_bytes += 2 * size_of(source.state.weights) + sum(map(size_of, low_rank.values()))
         self.start.copy_(donor.start)
-        self._ahead = donor._ahead
         self._sgd.load_state_dict(deepcopy(donor._sgd.state_dict()))
 
     def _split(self, vector: Tensor) -> dict[Tensor, Tensor]:
@@ -129,8 +129,9 @@ class Synchronous:
         self._round_s = world.experiment.run.round_seconds
         self._message_bytes = message_bytes(self._algorithm, self._outer[0].start)
         self._unspent_s = dict.fromkeys(self.replicas, 0.0)
-        self._in_flight = torch.zeros_like(self._outer[0].start)  # the mean update of the previous round, if delayed
-        self._is_delayed = self._is_reduced and self._config.is_delayed
+        self._streaming: StreamingOuterOptimizer | None = None
+        if self._config.fragments:
+            self._streaming = StreamingOuterOptimizer(self._outer[0].start, self._config)
 
     def simulate_round(self, number: int) -> float | None:
         """Simulate round `number` (zero-based) and return the mean training loss, or None if no peer is online."""
@@ -139,32 +140,32 @@ class Synchronous:
             return None
         for peer in set(present) - self._joined:
             self._outer[peer].catch_up(self._outer[min(self._joined)])
+            if self._streaming:
+                self._outer[peer].load_weights(self._streaming.shared)
         self._joined = set(present)
         near = neighborhoods(self._graph, present, world.random)
         steps = self._steps(near)
+        if self._is_reduced:
+            losses = self._stream_round(self._streaming, steps) if self._streaming else self._reduce_round(steps)
+            durations_s = (self._training_s(present), self._collective_s(present))
+            world.now_s += max(durations_s) if self._config.overlap else sum(durations_s)
+            self._count_collective(present)
+            return fmean(losses)
         losses = self._train(steps)
         if self._algorithm == "ddp":
             updates = dict.fromkeys(present, self._outer[present[0]].local_update())
-        elif self._is_delayed:
-            updates = dict.fromkeys(present, self._in_flight)
-            self._in_flight = self._average_all(steps)
-        elif self._is_reduced:
-            updates = dict.fromkeys(present, self._average_all(steps))
         else:
             updates = self._average_neighbors(near, steps)
         for peer, update in updates.items():
-            outer = self._outer[peer]
-            offset = self._config.lookahead * outer.local_update()
-            outer.step(update)
-            if self._is_delayed:
-                outer.look_ahead(offset)
-        return sum(losses) / len(losses)
+            self._outer[peer].step(update)
+        return fmean(losses)
 
     def finish(self) -> None:
-        """Apply the update of the last round, if it is delayed."""
-        if self._is_delayed:
+        """Let Streaming DiLoCo receive its last fragment, and average the progress that the peers have not sent."""
+        if self._streaming:
+            mean = torch.stack(list(self._receive_fragment(self._streaming).values())).mean(0)
             for peer in self._joined:
-                self._outer[peer].apply(self._in_flight)
+                self._outer[peer].load_weights(mean)
 
     def close(self) -> None:
         """Do nothing, since synchronous methods hold no resources."""
@@ -219,19 +220,43 @@ class Synchronous:
         waiting_s = 0.0 if self._config.overlap else self._collective_s(peers)
         return max(self._round_s - waiting_s, min(steps_s))
 
-    def _average_all(self, steps: Mapping[int, int]) -> Tensor:
-        """Return the update that all peers share, and account for the time and the traffic of the round."""
-        world, peers = self._world, list(steps)
-        durations_s = (self._training_s(peers), self._collective_s(peers))
-        world.now_s += max(durations_s) if self._config.overlap else sum(durations_s)
-        self._count_collective(peers)
-        updates = torch.stack([self._outer[peer].local_update() for peer in peers])
+    def _reduce_round(self, steps: Mapping[int, int]) -> list[float]:
+        """Run a round of DiLoCo, and return its losses."""
+        losses = self._train(steps)
+        update = self._reduce(steps, torch.stack([self._outer[peer].local_update() for peer in steps]))
+        for peer in steps:
+            self._outer[peer].step(update)
+        return losses
+
+    def _stream_round(self, streaming: StreamingOuterOptimizer, steps: Mapping[int, int]) -> list[float]:
+        """Run a round of Streaming DiLoCo, and return its losses. Each peer's steps are spread over the periods."""
+        losses = []
+        before = streaming.shared.clone()
+        periods = self._config.fragments
+        for period in range(periods):
+            due = {peer: count * (period + 1) // periods - count * period // periods for peer, count in steps.items()}
+            losses += self._train(due)
+            streaming.send(self._receive_fragment(streaming), partial(self._reduce, steps))
+        for peer in steps:
+            self._outer[peer].end_round(streaming.shared - before)
+        return losses
+
+    def _receive_fragment(self, streaming: StreamingOuterOptimizer) -> dict[int, Tensor]:
+        """Apply the fragment that is under way, and return the weights of the online peers."""
+        weights = {peer: self._outer[peer].weights() for peer in sorted(self._joined)}
+        streaming.receive(weights)
+        for peer, each in weights.items():
+            self._outer[peer].load_weights(each)
+        return weights
+
+    def _reduce(self, steps: Mapping[int, int], updates: Tensor) -> Tensor:
+        """Return the update that all peers share, given their local updates of shape (peers, size)."""
         if self._algorithm == "diloco-4bit":
-            mean, _ = all_reduce_4bit(updates, has_server=bool(world.links.auxiliaries))
+            mean, _ = all_reduce_4bit(updates, has_server=bool(self._world.links.auxiliaries))
         else:
             mean = updates.mean(0)
         # Every step counts equally, and slow peers do not shorten the update.
-        return mean * (len(peers) * max(steps.values()) / sum(steps.values()))
+        return mean * (len(steps) * max(steps.values()) / sum(steps.values()))
 
     def _average_neighbors(self, near: Mapping[int, Neighborhood], steps: Mapping[int, int]) -> dict[int, Tensor]:
         """Return each peer's update, and account for the time and the traffic of the round."""
@@ -264,9 +289,11 @@ class Synchronous:
     def _collective_s(self, peers: Sequence[int]) -> float:
         """Return the time in which all peers combine their messages. A parameter server returns 16 bits per value."""
         links = self._world.links
+        fragments = self._config.fragments or 1
+        size_bytes = self._message_bytes / fragments
         if links.auxiliaries:
-            return links.parameter_server_s(peers, self._message_bytes, self._world.model_bytes / 2)
-        return links.allreduce_s(peers, self._message_bytes)
+            return fragments * links.parameter_server_s(peers, size_bytes, self._world.model_bytes / 2 / fragments)
+        return fragments * links.allreduce_s(peers, size_bytes)
 
     def _count_collective(self, peers: Sequence[int]) -> None:
         """Add the mean upload of one collective to each peer's traffic."""

@@ -9,9 +9,11 @@ import numpy as np
 import pytest
 import torch
 
+from peer.errors import ConfigError
 from peer.replica.state import Tensors
 from peer.simulation.config import Graph, SynchronousConfig
 from peer.simulation.network_model import Change, Link, Links
+from peer.simulation.streaming import StreamingOuterOptimizer
 from peer.simulation.synchronous import Synchronous, neighborhoods
 from peer.simulation.virtual_peers import World
 from tests.simulation.tiny_world import (
@@ -61,32 +63,60 @@ def test_diloco_is_nesterov_sgd_on_the_mean_local_update() -> None:
             assert_close(peer, oracle)
 
 
-@pytest.mark.parametrize("lookahead", [0.0, 0.5])
-def test_a_delayed_diloco_applies_each_mean_update_one_round_late(lookahead: float) -> None:
-    outer = SynchronousConfig(lr=0.7, momentum=0.5, overlap=True, is_delayed=True, lookahead=lookahead)
+def flatten(tensors: Tensors) -> torch.Tensor:
+    return torch.cat([each.detach().flatten() for each in tensors.values()])
+
+
+@pytest.mark.parametrize("fragments", [1, STEPS])
+def test_streaming_diloco_applies_the_mean_update_of_each_fragment_one_period_late(fragments: int) -> None:
+    outer = SynchronousConfig(lr=0.7, momentum=0.5, overlap=True, fragments=fragments)
     experiment = make_experiment("diloco", outer=outer)
     world = make_world(experiment)
     diloco, trainers = Synchronous(world), [PlainPeer(experiment, shard) for shard in range(PEERS)]
-    shared = copied(trainers[0].state.weights)
-    optimizer = torch.optim.SGD(shared.values(), lr=0.7, momentum=0.5, nesterov=True)
+    shared = flatten(trainers[0].state.weights)
+    parts = torch.arange(len(shared)).tensor_split(fragments)
+    momentum = torch.zeros_like(shared)
+    unsent = torch.zeros(PEERS, len(shared))
+    in_flight = torch.zeros_like(unsent)
+
+    def receive(part: torch.Tensor) -> None:
+        update = in_flight.mean(0)[part]
+        momentum[part] = 0.5 * momentum[part] + update
+        shared[part] += 0.7 * (update + 0.5 * momentum[part])
+        in_flight.zero_()
+
     for number in range(3):
-        starts = [copied(trainer.state.weights) for trainer in trainers]
-        train(trainers)
-        updates = [
-            {name: x.detach() - start[name] for name, x in trainer.state.weights.items()}
-            for trainer, start in zip(trainers, starts, strict=True)
-        ]
-        optimizer.step()  # The first round has no gradients yet.
-        for name, point in shared.items():
-            point.grad = -mean(updates)[name]
+        for period, part in enumerate(parts):
+            for peer, trainer in enumerate(trainers):
+                start = shared + in_flight[peer] + unsent[peer]
+                torch.nn.utils.vector_to_parameters(start.clone(), trainer.state.weights.values())
+                for _ in range(STEPS // fragments):
+                    trainer.step()
+                unsent[peer] += flatten(trainer.state.weights) - start
+            receive(parts[period - 1])
+            in_flight[:, part] = unsent[:, part]
+            unsent[:, part] = 0
         diloco.simulate_round(number)
-        for found, trainer, update in zip(weights(world), trainers, updates, strict=True):
-            begin_round_at(trainer, {name: x + lookahead * update[name] for name, x in shared.items()})
-            assert_close(found, copied(trainer.state.weights))
-    optimizer.step()
+        for found, expected in zip(weights(world), shared + in_flight + unsent, strict=True):
+            assert_close({"all": flatten(found)}, {"all": expected})
+    receive(parts[-1])
     diloco.finish()
     for found in weights(world):
-        assert_close(found, shared)
+        assert_close({"all": flatten(found)}, {"all": shared + unsent.mean(0)})
+
+
+def test_a_peer_that_joins_while_a_fragment_is_under_way_gets_its_update() -> None:
+    streaming = StreamingOuterOptimizer(torch.zeros(2), SynchronousConfig(overlap=True, fragments=2))
+    streaming.send({0: torch.tensor([2.0, 2.0]), 1: torch.tensor([4.0, 4.0])}, lambda updates: updates.mean(0))
+    online = {0: torch.tensor([2.5, 2.5]), 2: streaming.shared + 0.25}
+    streaming.receive(online)
+    assert [each.tolist() for each in online.values()] == [[3.5, 2.5], [3.25, 0.25]]
+
+
+@pytest.mark.parametrize(("algorithm", "overlap"), [("diloco", False), ("gasloc", True)])
+def test_fragments_are_refused_where_they_would_have_no_effect(algorithm: str, overlap: bool) -> None:
+    with pytest.raises(ConfigError, match="fragments"):
+        make_experiment(algorithm, outer=SynchronousConfig(overlap=overlap, fragments=2))
 
 
 @pytest.mark.parametrize("graph", ["one-peer", "two-peer", "ring", "complete"])
