@@ -34,7 +34,7 @@ concurrent exchanges to use its allowance. Otherwise, the token bucket keeps the
 MAX_AUXILIARY_OPEN = 256
 """Replaces `MAX_OPEN` on an auxiliary peer, which serves many members at once."""
 
-MAX_TOTAL_PULL = 2 / 3
+MAX_TOTAL_PULL = 1.0
 """Limit on the sum of `Exchange.pull` over the exchanges that share a slice.
 
 Each of them has read the weights before the others' deltas arrive, so a larger sum would overshoot.
@@ -161,12 +161,15 @@ class OpenExchanges:
         """Return the maximum number of slices for another exchange with a partner, given the `counted` exchanges.
 
         An exchange covers at most half of the model. If there are other peers, so do all exchanges with one partner,
-        because a partner that stalls would otherwise block all averaging.
+        because a partner that stalls would otherwise block all averaging. That does not apply to an auxiliary peer,
+        which gets nearly all of a member's upload, and which the organizer has appointed.
         """
         shared = [each for each in counted if each.partner == partner]
         if len(shared) >= MAX_PER_PARTNER:
             return 0
-        held = sum(len(each.slices) for each in shared) if shared and len(self._members.live) > 1 else 0
+        is_auxiliary = self._replica.is_auxiliary or self._members.is_auxiliary(partner)
+        is_limited = bool(shared) and not is_auxiliary and len(self._members.live) > 1
+        held = sum(len(each.slices) for each in shared) if is_limited else 0
         return max(0, math.ceil(self._slices / 2) - held)
 
     @property

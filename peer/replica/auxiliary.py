@@ -35,7 +35,7 @@ WEIGHT_RATIO, MIN_SHARE = 4.0, 1 / 2
 """An auxiliary peer's work weight is this multiple of the largest member's, or this fraction of the total if more.
 
 A larger swarm needs a heavier partner, because the number of exchanges that can be open on one slice without
-overshooting grows with the weight. With half of the total, each member can have a third of its slices in exchanges,
+overshooting grows with the weight. With half of the total, each member can have half of its slices in exchanges,
 which keeps its uplink busy.
 """
 

@@ -306,8 +306,8 @@ def test_128_peers_have_many_exchanges_open_without_overshooting(tmp_path: Path)
 
 
 def test_it_weighs_nothing_for_one_member_and_several_members_for_many() -> None:
-    assert [round(auxiliary_weight(count, 1.0)) for count in (1, 8, 32, 128)] == [0, 4, 8, 32]
-    assert auxiliary_weight(32, 1.0, sweeps=2.0) < 1
+    assert [round(auxiliary_weight(count, 1.0)) for count in (1, 8, 32, 128)] == [0, 4, 16, 64]
+    assert auxiliary_weight(32, 1.0, sweeps=1.0) < 1
 
 
 @pytest.mark.virtual
