@@ -1,15 +1,13 @@
 #!/usr/bin/env python3
-"""Measure how many machines a swarm of real daemons on home connections is worth.
+"""Measure swarms of real daemons on home connections.
 
-Runs a swarm of grids/home_swarm.toml with `peer join` processes on an emulated network, and in the simulator. Steps are
-padded by sleeping, as if each peer had its own GPU. The baseline is the fastest daemon, given 1, 2 and 4 times the
-time. Requires Linux and root. Exits with 1 if the two speed-ups differ by more than 20 %.
+Runs the swarms of grids/home_swarm.toml with `peer join` processes on an emulated network. Steps are padded by
+sleeping, as if each peer had its own GPU. Requires Linux and root.
 
-The "thin" swarm is not simulated. It runs by gossip, and once more with half of the upload. Exits with 1 unless the
-idle upload gains a fifth over that run, or over the daemons of --baseline. With --auxiliary, it also runs with an
-auxiliary peer, and with one that is killed halfway.
-
-The "projection" swarm has four peers with AdamW, and runs with and without the low-rank projection.
+    thin        What eight daemons are worth. Exits with 1 unless an auxiliary peer lowers their loss.
+    allowance   The share of their allowance that daemons use, beside that of simulated peers with a tiny model. Exits
+                with 1 if the two differ by more than ten points.
+    projection  Four peers with AdamW, with and without the low-rank projection.
 """
 
 from __future__ import annotations
@@ -20,16 +18,14 @@ import shutil
 import sys
 from argparse import ArgumentParser, Namespace
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
-import numpy as np
 import torch
 
 from benchmarks.harness import (
@@ -46,7 +42,9 @@ from benchmarks.harness import (
 )
 from peer import create_run
 from peer.averaging.pacing import UPLOAD_SHARE
+from peer.averaging.slices import MAX_SLICES
 from peer.cli.main import main as run_peer
+from peer.events import EventRecord
 from peer.lm.daemon.run_data import pin_corpus
 from peer.lm.data.sampler import heldout_batches
 from peer.lm.models import causal_lm
@@ -54,19 +52,17 @@ from peer.lm.training.evaluation import HeldOutComparison
 from peer.net.addresses import BOOTSTRAP_PORT
 from peer.net.dht_transport import DSCP
 from peer.replica.checkpoints import checkpoint
-from peer.simulation.config import SWEEP_BITS, Experiment, Grid, folder_name
+from peer.simulation.config import Experiment, Grid, folder_name
 from peer.simulation.network_model import Link
-from peer.simulation.runner import HELDOUT_TOKENS, Simulation, forecast, load_corpora
+from peer.simulation.results import interpolate_speedup
+from peer.simulation.runner import HELDOUT_TOKENS, Simulation, load_corpora
+from peer.simulation.virtual_swarm import VirtualSwarm
 from peer.system.home import Home
 from tests.wan import Line
 
 GRID = ROOT / "benchmarks" / "grids" / "home_swarm.toml"
-SWARMS = ("unequal", "equal", "thin", "projection")
-TIMES = (1, 2, 4)
-THIN_BASELINES = ("alone, 1/4 × the time", "alone, 1/2 × the time", "alone, 1 × the time")
-
-AUXILIARY_RATIO = 4
-"""The upload limit of the auxiliary peer, as a multiple of what all members together may upload."""
+BASELINES = {"alone, 1 × the time": 1, "alone, 2 × the time": 2, "alone, 4 × the time": 4}
+VARIANTS = ("gossip", "with an auxiliary peer")
 
 DOWNLOAD_RATIO = 5
 """Download bandwidth of a home connection, as a multiple of its upload bandwidth."""
@@ -74,81 +70,86 @@ DOWNLOAD_RATIO = 5
 QUEUE_PACKETS = 16
 """Size of a router's queue. The bandwidth is scaled down with the model, so 100 ms would not hold one packet."""
 
+SETTLING_ROUNDS = 2
+"""Rounds in which a peer's upload is not counted, since it measures its connection, and the server fetches a model."""
 
-MAX_DIFFERENCE = 0.2
+MAX_DIFFERENCE = 0.1
 TIMEOUT_S = 7200.0
 
 COLUMNS = {
     "run": ("run", ""),
     "tokens": ("tokens", ",d"),
     "sweeps": ("sweeps", ".0f"),
+    "allowance used": ("used", ".0%"),
     "validation loss": ("loss", ".3f"),
     "speed-up": ("speedup", ".2f"),
     "forecast": ("forecast", ".2f"),
 }
+ALLOWANCE_COLUMNS = {
+    "run": ("run", ""),
+    "parameters": ("parameters", ",d"),
+    "kB sent per exchange": ("exchange_kb", ".1f"),
+    "sweeps": ("sweeps", ".0f"),
+    "allowance used": ("used", ".0%"),
+}
+
+Row = dict[str, Any]
+Events = Sequence[EventRecord]
 
 
 def main() -> None:
     """Run the benchmark."""
+    swarms = {"thin": measure_thin, "allowance": measure_allowance, "projection": measure_projection}
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--data", metavar="PATH", help="training text (default: the bundled novel)")
-    parser.add_argument("--swarm", choices=SWARMS, default=SWARMS[0], help="the peers (default: %(default)s)")
-    parser.add_argument("--auxiliary", action="store_true", help="add the runs of the thin swarm that have one")
-    parser.add_argument("--baseline", type=Path, metavar="FOLDER", help="add a thin swarm of another checkout")
+    parser.add_argument("--swarm", choices=swarms, default="thin", help="the peers (default: %(default)s)")
+
+    def measure(options: Namespace, folder: Path) -> Report:
+        folder.mkdir(parents=True, exist_ok=True)
+        return swarms[options.swarm]({each.label: each for each in Grid.load(GRID, options.data).experiments}, folder)
+
     run_benchmark(parser, measure)
 
 
-def measure(options: Namespace, folder: Path) -> Report:
-    """Return a row for each baseline, one for the real swarm and one for the simulated swarm."""
-    experiments = {each.label: each for each in Grid.load(GRID, options.data).experiments}
+def measure_thin(experiments: Mapping[str, Experiment], folder: Path) -> Report:
+    """Return a row for each single machine, and for the swarm without and with an auxiliary peer."""
+    gossip, served = (run_once(experiments[f"thin, {each}"], folder) | {"run": each} for each in VARIANTS)
+    alone = [run_once(experiments[label], folder) for label in BASELINES]
+    baselines = [(BASELINES[row["run"]], row["loss"]) for row in alone]
+    rows = [row | {"speedup": interpolate_speedup(1, row["loss"], baselines)} for row in (*alone, gossip, served)]
+    failures = [] if served["loss"] < gossip["loss"] else ["the auxiliary peer has not lowered the loss"]
+    return Report(describe(experiments["thin, gossip"], gossip["parameters"]), COLUMNS, rows, failures=failures)
 
-    def run_once(label: str, name: str, train: Callable[[Experiment, Path], dict[str, Any]]) -> dict[str, Any]:
-        """Return a run's row, which is reused if the folder of --keep already contains it."""
-        saved = folder / f"{name}.json"
-        if not saved.exists():
-            shutil.rmtree(folder / name, ignore_errors=True)
-            saved.write_text(json.dumps(train(experiments[label], folder / name)))
-        return dict(json.loads(saved.read_text()))
 
-    folder.mkdir(parents=True, exist_ok=True)
-    if options.swarm == "projection":
-        labels = [label for label in experiments if label.startswith("projection")]
-        rows = [run_once(label, folder_name(label), train_daemons) | {"forecast": None} for label in labels]
-        return Report(describe(experiments[labels[0]], rows[0]["parameters"]), COLUMNS, rows)
-    if options.swarm == "thin":
-        alone = [
-            run_once(label, f"alone-{times / 4:g}", train_daemons)
-            for label, times in zip(THIN_BASELINES, TIMES, strict=True)
-        ]
-        variants = [
-            ("thin-half", "gossip with --share 0.5", partial(train_daemons, options=["--share=0.5"])),
-            ("thin", "gossip", partial(train_daemons)),
-        ]
-        if options.baseline:
-            train = partial(train_daemons, checkout=options.baseline.resolve())
-            variants.insert(0, ("thin-baseline", "gossip of the baseline", train))
-        if options.auxiliary:
-            variants += [
-                ("thin-auxiliary", "with an auxiliary peer", partial(train_daemons, auxiliary_share=1.0)),
-                ("thin-killed", "which is killed halfway", partial(train_daemons, auxiliary_share=0.5)),
-            ]
-        rows = [run_once("thin", name, train) | {"run": label} for name, label, train in variants]
-        for row in (*alone, *rows):
-            row["speedup"] = speedup(row["loss"], [each["loss"] for each in alone])
-        gain = next(row for row in rows if row["run"] == "gossip")["speedup"] / rows[0]["speedup"]
-        notes = [f"the idle upload gains {gain - 1:.0%} over {rows[0]['run']}"]
-        return Report(describe(experiments["thin"], rows[0]["parameters"]), COLUMNS, [*alone, *rows], notes)
-    real = run_once(options.swarm, options.swarm, train_daemons)
-    alone = [run_once(f"alone, {times} × the time", f"alone-{times}", train_daemons) for times in TIMES]
-    simulated = run_once(options.swarm, f"{options.swarm}-simulated", lambda experiment, _: simulate(experiment))
-    for row, times in zip(alone, TIMES, strict=True):
-        row["speedup"] = times
-    for row in (real, simulated):
-        row["speedup"] = speedup(row["loss"], [each["loss"] for each in alone])
-    is_close = abs(real["speedup"] / simulated["speedup"] - 1) <= MAX_DIFFERENCE
-    failures = [] if is_close else ["the speed-ups of the daemons and the simulator do not agree"]
-    title = describe(experiments[options.swarm], real["parameters"])
-    return Report(title, COLUMNS, [*alone, real, simulated], failures=failures)
+def measure_allowance(experiments: Mapping[str, Experiment], folder: Path) -> Report:
+    """Return pairs of rows: daemons whose legs have many frames, and simulated peers with a tiny model."""
+    rows = []
+    failures = []
+    for variant in VARIANTS:
+        real = run_once(experiments[f"daemons, {variant}"], folder)
+        simulated = simulate(experiments[f"simulator, {variant}"])
+        rows += [real, simulated]
+        if abs(real["used"] - simulated["used"]) > MAX_DIFFERENCE:
+            failures.append(f"{variant}: the daemons and the simulator do not agree")
+    title = describe(experiments["daemons, gossip"], rows[0]["parameters"])
+    return Report(title, ALLOWANCE_COLUMNS, rows, failures=failures)
+
+
+def measure_projection(experiments: Mapping[str, Experiment], folder: Path) -> Report:
+    """Return a row for each rank."""
+    chosen = [each for label, each in experiments.items() if label.startswith("projection")]
+    rows = [run_once(each, folder) | {"forecast": None} for each in chosen]
+    return Report(describe(chosen[0], rows[0]["parameters"]), COLUMNS, rows)
+
+
+def run_once(experiment: Experiment, folder: Path) -> Row:
+    """Return the result of `train_daemons`, which is reused if the folder of --keep already contains it."""
+    name = folder_name(experiment.label)
+    saved = folder / f"{name}.json"
+    if not saved.exists():
+        shutil.rmtree(folder / name, ignore_errors=True)
+        saved.write_text(json.dumps(train_daemons(experiment, folder / name)))
+    return dict(json.loads(saved.read_text()))
 
 
 def describe(experiment: Experiment, parameters: int) -> str:
@@ -158,60 +159,41 @@ def describe(experiment: Experiment, parameters: int) -> str:
     return f"{parameters:,} parameters; " + ", ".join(f"{count} × {kind}" for kind, count in kinds.items())
 
 
-def speedup(loss: float, baselines: list[float]) -> float:
-    """Interpolate the time that one daemon needs to reach a loss. Returns NaN outside the range of the baselines."""
-    return float(np.exp(np.interp(loss, baselines[::-1], np.log(TIMES[::-1]), left=math.nan, right=math.nan)))
-
-
-def train_daemons(
-    experiment: Experiment,
-    folder: Path,
-    auxiliary_share: float = 0.0,
-    options: Sequence[str] = (),
-    checkout: Path = ROOT,
-) -> dict[str, Any]:
+def train_daemons(experiment: Experiment, folder: Path) -> Row:
     """Run an experiment with real daemons, and return its row. The loss is that of the worst peer.
 
     A daemon that trains alone has no network delays to experience, so its steps are counted instead of padded. An
-    auxiliary peer takes the place of the bootstrap node, and is killed after the fraction `auxiliary_share` of the run.
-    `options` are passed to each `peer join`, which runs the code of `checkout`.
+    auxiliary peer takes the place of the bootstrap node.
     """
-    log(f"{experiment.label}: daemons")
-    links = experiment.load_links().peers
+    log(f"running: {experiment.label}")
+    links = experiment.load_links()
     run = replace(experiment.run, model="qwen3", peers=experiment.peers)
-    with EmulatedSwarm(run, folder, [emulated_line(link) for link in links]) as swarm:
-        if auxiliary_share:
+    with EmulatedSwarm(run, folder, [emulated_line(link) for link in links.peers]) as swarm:
+        if links.auxiliaries:
             organizer = Home(folder / "peer-1")
             run = create_run(pin_corpus(run), organizer.path)
             swarm.run_file.write_text(run.to_toml(), encoding="utf-8")
             appointment = appoint_auxiliary(run, organizer, swarm.network.address(BOOTSTRAP), BOOTSTRAP_PORT)
-            max_mbit = AUXILIARY_RATIO * UPLOAD_SHARE * sum(each.up_mbit for each in links)
+            max_mbit = UPLOAD_SHARE * links.auxiliaries[0].up_mbit
             server = swarm.start_auxiliary(appointment, f"--max-upload={max_mbit:.3f}Mbit")
         else:
             server = swarm.start_bootstrap()
-        for host, link in enumerate(links, 1):
+        for host, link in enumerate(links.peers, 1):
             home = Home(folder / f"peer-{host}")
             home.path.mkdir(mode=0o700, exist_ok=True)
-            script = checkout / "benchmarks" / "home_swarm.py"
-            program = (sys.executable, str(script), "padded", str(link.step_s if len(links) > 1 else 0.0))
-            data = ["--data", experiment.run.data.corpus[0]] if auxiliary_share else []
-            swarm.start_peer(host, [*swarm.join_command(host, home, program), *data, *options])
-        swarm.wait_for_rounds(1, TIMEOUT_S)
+            program = (sys.executable, __file__, "padded", str(link.step_s if experiment.peers > 1 else 0.0))
+            data = ["--data", experiment.run.data.corpus[0]] if links.auxiliaries else []
+            swarm.start_peer(host, [*swarm.join_command(host, home, program), *data])
+        swarm.wait(lambda: server.poll() is not None or all(peer.events_of("stop") for peer in swarm.peers), TIMEOUT_S)
         if server.poll() is not None:
             raise BenchmarkError("the public node has exited; add --keep to see its log")
-        if 0 < auxiliary_share < 1:
-            swarm.wait_for_rounds(round(auxiliary_share * run.rounds), TIMEOUT_S)
-            server.kill()
-        swarm.wait(lambda: all(peer.events_of("stop") for peer in swarm.peers), TIMEOUT_S)
-    parameters = swarm.peers[0].events_of("start")[0]["parameters"]
     return {
         "run": experiment.label,
-        "parameters": parameters,
+        "parameters": swarm.peers[0].events_of("start")[0]["parameters"],
         "tokens": sum(event["tokens"] for peer in swarm.peers for event in peer.events_of("round")),
-        "sweeps": fmean(map(training_bits, swarm.peers)) / (SWEEP_BITS * parameters),
         "loss": worst_loss(experiment, swarm.peers),
         "forecast": swarm.peers[0].events_of("round")[run.rounds // 2]["speedup"],
-    }
+    } | summarize_traffic(experiment, [peer.events for peer in swarm.peers])
 
 
 def emulated_line(link: Link) -> Line:
@@ -222,9 +204,26 @@ def emulated_line(link: Link) -> Line:
     return Line(link.up_mbit, down_mbit, latency_ms=1000 * link.latency_s, queue_ms=queue_ms, unshaped_dscp=DSCP)
 
 
-def training_bits(peer: EmulatedPeer) -> float:
-    """Return the number of bits that a peer uploaded in exchanges between its first and last step."""
-    return float(sum(event["sent_bits_per_s"] * event["seconds"] for event in peer.events_of("round")))
+def summarize_traffic(experiment: Experiment, logs: Sequence[Events]) -> Row:
+    """Return the completed sweeps and the upload of the mean peer, without the final averaging.
+
+    The allowance follows from the true uplink, so a peer that underestimates its connection uses less of it.
+    """
+    exchanges = [each for events in logs for each in events if each["event"] == "exchange"]
+    exchanges = [each for each in exchanges if each["round"] < experiment.run.rounds]
+    if not exchanges:
+        return {}
+    shares = [
+        each["sent_bits_per_s"] / (UPLOAD_SHARE * 1e6 * link.up_mbit)
+        for events, link in zip(logs, experiment.load_links().peers, strict=True)
+        for each in events
+        if each["event"] == "round" and each["round"] > SETTLING_ROUNDS
+    ]
+    return {
+        "sweeps": sum(each["slices"] for each in exchanges) / MAX_SLICES / len(logs),
+        "exchange_kb": fmean(each["bytes_sent"] for each in exchanges) / 1000,
+        "used": fmean(shares),
+    }
 
 
 def worst_loss(experiment: Experiment, peers: list[EmulatedPeer]) -> float:
@@ -237,18 +236,16 @@ def worst_loss(experiment: Experiment, peers: list[EmulatedPeer]) -> float:
     return max(comparison.add(each.state.weights) if each else math.inf for each in saved)
 
 
-def simulate(experiment: Experiment) -> dict[str, Any]:
-    """Run an experiment in the simulator, and return its row."""
-    log(f"{experiment.label}: simulator")
+def simulate(experiment: Experiment) -> Row:
+    """Run an experiment in the simulator, and return its traffic."""
+    log(f"running: {experiment.label}")
+    logs: list[list[EventRecord]] = [[] for _ in range(experiment.peers)]
     with Simulation(experiment, load_corpora(experiment), torch.device("cpu")) as simulation:
-        outcome = simulation.run(lambda _: None).outcome
-    return {
-        "run": f"{experiment.label}, simulated",
-        "tokens": outcome.tokens,
-        "sweeps": outcome.sweeps,
-        "forecast": forecast(experiment, outcome.seconds_simulated),
-        "loss": max(outcome.heldout_peers),
-    }
+        assert isinstance(simulation.algorithm, VirtualSwarm)
+        for peer, events in zip(simulation.algorithm.peers, logs, strict=True):
+            peer.event_hooks.append(events.append)
+        result = simulation.run(lambda _: None)
+    return {"run": experiment.label, "parameters": result.model_bytes // 4} | summarize_traffic(experiment, logs)
 
 
 if __name__ == "__main__":
