@@ -97,9 +97,10 @@ def _find_cause(view: SwarmView, group: Group) -> Cause | None:
     if len(view.find_critics({view.peer_id, *view.partners}, own) & group.holders) > len(view.partners):
         return Cause.REJECTED
     if view.has_strayed and view.can_average(own, theirs):
-        if len(group.holders) > 1 and not own.has_clearly_more_work(theirs):
+        # Between two peers, only a loss can tell which side is at fault.
+        if (len(group.holders) > 1 or group.holders <= view.lower_losses) and not own.has_clearly_more_work(theirs):
             return Cause.STRAYED
-        return Cause.REJECTED if view.can_measure else None  # Only the loss can tell which side is at fault.
+        return Cause.REJECTED if view.can_measure else None
     return None
 
 

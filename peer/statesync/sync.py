@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
@@ -59,6 +60,12 @@ IMPOSSIBLE = Decision(False, "impossible", "that model holds more work than has 
 _OWN_FAULTS = ("unmeasured", "unsaved")
 """Reasons for declining a model that are not due to that model."""
 
+STRAYED_ROUNDS = 3
+"""Number of rounds after which two peers that have parted compare their training losses.
+
+The round that was under way does not count, and the partner may have been one round ahead of its record.
+"""
+
 logger = logging.getLogger(__name__)
 
 
@@ -98,6 +105,7 @@ class StateSync:
         self._events = events
         self.fetcher = StateFetcher(members, self._replica, home, events, lambda donor: self._reject([donor]))
         self._has_strayed = has_strayed
+        self._strayed_round = math.inf  # the swarm's round when this peer strayed
         self.is_busy = False
         self.has_met_swarm = False
         self.obstacle = ""
@@ -194,6 +202,8 @@ class StateSync:
         """
         records = read_ballots(self._members, self._replica)
         view = self._view(records)
+        latest_round = max(each.round for each in (view.own, *view.others.values()))
+        self._strayed_round = min(self._strayed_round, latest_round) if view.has_strayed else math.inf
         self._end_round_with_partners(view)
         if rejections := len(view.find_critics([view.peer_id], view.own)):
             self.obstacle = f"this peer's model was rejected by {counted(rejections, 'other peer')}. {NON_IID_ADVICE}"
@@ -334,8 +344,17 @@ class StateSync:
             finishers=tuple(self._members.find_finishers(view.own, view.origin).values()),
             others=others,
             has_strayed=self._has_strayed(),
+            lower_losses=self._find_lower_losses(),
             peer_id=self._members.peer_id,
         )
+
+    def _find_lower_losses(self) -> frozenset[str]:
+        """Return `SwarmView.lower_losses`. A loss from before the peers parted says nothing about their weights."""
+        min_round = self._strayed_round + STRAYED_ROUNDS
+        if self._replica.status.round < min_round or (own := self._replica.claims.loss) is None:
+            return frozenset()
+        losses = {each.peer_id: each.claims.loss for each in self._members.trainers if each.round >= min_round}
+        return frozenset(name for name, loss in losses.items() if loss is not None and loss < own)
 
     def _is_possible(self, voter: Member) -> bool:
         is_possible = self._members.is_possible(voter.summary)

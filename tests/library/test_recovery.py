@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
 
+import peer
+from peer.system import runtime
 from tests.library.test_refusals import NAMES, RUN
 from tests.support.learner import Learner, regression_loss
 from tests.support.memory_swarm import MemorySwarm
@@ -41,3 +44,40 @@ async def test_a_peer_whose_weights_were_scrambled_downloads_those_of_the_others
     assert all((await swarm.end()).values())
     assert adoptions(eve) == [reason] and not any(map(adoptions, healthy))
     assert regression_loss(eve.model, 1, size=4096) < 1.03 * before  # The loss has reached a plateau.
+
+
+class ReportingLearner(Learner):
+    """Passes its training loss to the optimizer, but has no validation loss."""
+
+    def main(self) -> bool:
+        opt = peer.Optimizer(self.swarm, self.model, self.create_optimizer())
+        while not opt.finished:
+            runtime.sleep(self.step_s)
+            opt.zero_grad()
+            torch.autograd.backward(loss := self.loss_of(self.model, self.seed + self.steps))
+            opt.step(loss=loss)
+            self.steps += 1
+        return opt.finish()
+
+
+@pytest.mark.parametrize("index", [0, 1])  # One of them had the lower loss before it was scrambled.
+@pytest.mark.parametrize(("round", "can_tell"), [(6, True), (11, False)])
+async def test_two_peers_that_have_parted_continue_with_the_lower_training_loss(
+    tmp_path: Path, index: int, round: int, can_tell: bool
+) -> None:
+    swarm = MemorySwarm(tmp_path, replace(RUN, rounds=12, peers=2))
+    scripts = [ReportingLearner(swarm, name) for name in NAMES[:2]]
+    eve = scripts.pop(index)
+    (healthy,) = scripts
+    await eve.reach(round)
+    with torch.no_grad():
+        before = regression_loss(healthy.model, 1, size=4096)
+    scramble(eve)
+    await asyncio.sleep(1)  # An open exchange may have read the weights already.
+    exchanges = healthy.events("exchange")
+    assert set((await swarm.end()).values()) == {can_tell}
+    assert adoptions(eve) == ["strayed"] * can_tell and not adoptions(healthy)
+    if can_tell:
+        assert regression_loss(healthy.model, 1, size=4096) < 1.03 * before
+    else:
+        assert healthy.events("exchange") == exchanges

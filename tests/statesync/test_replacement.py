@@ -46,8 +46,8 @@ def blind(swarm: SwarmView) -> SwarmView:
     return replace(swarm, can_measure=False)
 
 
-def strayed(swarm: SwarmView) -> SwarmView:
-    return replace(swarm, has_strayed=True)
+def strayed(swarm: SwarmView, lower_losses: str = "") -> SwarmView:
+    return replace(swarm, has_strayed=True, lower_losses=frozenset(lower_losses))
 
 
 def find_candidates(swarm: SwarmView) -> list[Group]:
@@ -96,6 +96,10 @@ CASES = {
     "a peer that has strayed": (strayed(view(at(40), at(41), at(41))), SAME, 41),
     "a healthy peer among ruined ones": (strayed(view(at(40), at(41), at(41))), WORSE, "worse"),
     "two peers that are far apart": (strayed(view(at(40), at(41))), SAME, "no-better"),
+    "the one with the higher training loss": (strayed(view(at(40), at(41)), lower_losses="0"), SAME, 41),
+    "the same without a validation loss": (blind(strayed(view(at(40), at(41)), lower_losses="0")), None, 41),
+    "its partner": (blind(strayed(view(at(41), at(40)))), None, NO_DOWNLOAD),
+    "a partner with easier data": (strayed(view(at(40), at(41)), lower_losses="0"), WORSE, "worse"),
     "the ruined one of the two": (strayed(view(at(40), at(41))), BETTER, 41),
     "a server that has left the others behind": (
         strayed(view(replace(FAST, recent_tokens=90_000), at(40), at(40))),
