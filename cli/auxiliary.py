@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from peer.system.cpu import use_one_arena
 from peer.system.progress import activity, loading_torch
 from peer.system.signals import exit_process
 
@@ -43,6 +44,7 @@ def command(**flags: Any) -> None:
         raise click.UsageError("Specify the LINK that the organizer gets from: peer run appoint THIS-SERVER'S-ADDRESS")
     printer = Printer(sys.stdout)
     print_messages(Printer(sys.stderr).print if config.json else printer.print)
+    use_one_arena()
     with loading_torch():
         from peer.lm.daemon.auxiliary import main
 

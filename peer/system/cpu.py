@@ -105,7 +105,7 @@ def use_one_arena() -> None:
 
 
 def keep_freed_memory() -> None:
-    """Retain freed memory, including large allocations, so that the next training step can reuse it."""
+    """Retain freed memory, including large allocations, so that the next step or exchange can reuse it."""
     _set_option(MMAP_MAX, 0)
     _set_option(TRIM_THRESHOLD, LARGEST)
     _set_option(TOP_PAD, GROWTH_BYTES)

@@ -22,6 +22,7 @@ from peer.lm.manifest import Manifest, load_run
 from peer.net.base import Network
 from peer.net.join_link import JoinLink
 from peer.swarm import AsyncSwarm
+from peer.system.cpu import keep_freed_memory
 from peer.system.files import raise_file_limit
 from peer.system.home import Home
 from peer.system.progress import activity
@@ -46,6 +47,7 @@ def main(
         PeerError: If the peer cannot start or fails while running.
     """
     raise_file_limit()
+    keep_freed_memory()  # The codec would otherwise take page faults for each of its temporary arrays.
     torch.set_num_threads(1)  # Each exchange has its own thread.
     return asyncio.run(_run(link, replace(config, serve=True), on_event, on_listening))
 
