@@ -125,7 +125,7 @@ def measure_allowance(experiments: Mapping[str, Experiment], folder: Path) -> Re
     """Return pairs of rows: daemons whose legs have many frames, and simulated peers with a tiny model."""
     rows = []
     failures = []
-    for variant in VARIANTS:
+    for variant in (*VARIANTS, "with an auxiliary peer and half the upload"):
         real = run_once(experiments[f"daemons, {variant}"], folder)
         simulated = simulate(experiments[f"simulator, {variant}"])
         rows += [real, simulated]
