@@ -137,6 +137,17 @@ def test_members_use_their_allowance_for_one_bit_exchanges_although_offers_are_r
 
 
 @pytest.mark.slow
+def test_distant_members_need_not_turn_to_their_neighbors(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        members = swarm.start_members(12)
+        swarm.start_server()
+        await asyncio.sleep(150)
+        assert share_of_upload(swarm, members, SERVER, 60) > LIMITED_SHARE - 0.05
+
+    play(tmp_path, scenario, latency_s=0.15)  # Each member needs about half of its slices in open exchanges.
+
+
+@pytest.mark.slow
 def test_peers_with_ample_upload_spend_little_of_it_there(tmp_path: Path) -> None:
     async def scenario(swarm: AuxiliarySwarm) -> None:
         members = swarm.start_members(3)
