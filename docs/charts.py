@@ -12,7 +12,7 @@ MARGIN = 20
 BARS_LEFT = 220
 BARS_WIDTH = 470
 BAR_HEIGHT = 16
-GROUP_HEIGHT = 3 * BAR_HEIGHT + 18
+GROUP_HEIGHT = 4 * BAR_HEIGHT + 18
 HEADER_HEIGHT = 84
 DOTS_LEFT = 310
 DOTS_WIDTH = 380
@@ -23,7 +23,12 @@ DASHED = 'stroke-dasharray="4 3"'
 
 INK, FAINT_INK, LIMIT_COLOR = "#1c2030", "#5b6275", "#e9ebf0"
 BAND_COLOR, GUIDE_COLOR = "#f5f6f9", "#d3d7e0"
-METHODS = {"peerloom": "#0b7f62", "DiLoCo": "#d9730d", "DiLoCo without its waiting time": "#f2bf8c"}
+METHODS = {
+    "peerloom": "#0b7f62",
+    "DiLoCo": "#8c4a08",
+    "Streaming DiLoCo": "#d9730d",
+    "DiLoCo without waiting": "#f2bf8c",
+}
 """The names and colors of a group's bars."""
 
 
@@ -39,6 +44,7 @@ class Speedups(NamedTuple):
     swarm: str
     peerloom: float | None
     diloco: float | None
+    streaming_diloco: float | None
     diloco_without_waiting: float | None
     limit: float
 
@@ -64,7 +70,7 @@ def speedup_bars(title: str, subtitle: str, swarms: Sequence[Speedups]) -> str:
 def legend(y: float) -> Iterator[str]:
     """Yield a line that names the colors."""
     x = MARGIN
-    for name, color in (METHODS | {"limit: the machines' total speed": LIMIT_COLOR}).items():
+    for name, color in (METHODS | {"limit: total speed": LIMIT_COLOR}).items():
         yield rectangle(x, y - 6, 12, 12, color)
         yield text(x + 17, y, name)
         x += 40 + round(6.4 * len(name))
@@ -72,15 +78,15 @@ def legend(y: float) -> Iterator[str]:
 
 def group(swarm: Speedups, top: float, scale: float) -> Iterator[str]:
     """Yield a swarm's label, its limit and its bars. `scale` is in pixels per machine."""
-    middle = top + 1.5 * BAR_HEIGHT
+    middle = top + 2 * BAR_HEIGHT
     label = swarm.swarm.splitlines()
     for number, line in enumerate(label):
         y = middle + 17 * (number - (len(label) - 1) / 2)
         yield text(BARS_LEFT - 12, y, line, style='font-size="14" text-anchor="end"')
-    values = (swarm.peerloom, swarm.diloco, swarm.diloco_without_waiting)
-    yield rectangle(BARS_LEFT, top - 2, scale * swarm.limit, 3 * BAR_HEIGHT + 4, LIMIT_COLOR)
-    # The limit's label keeps clear of that of the bar in its line.
-    limit_x = BARS_LEFT + max(scale * swarm.limit + 6, scale * (swarm.diloco or 0.0) + 42)
+    values = (swarm.peerloom, swarm.diloco, swarm.streaming_diloco, swarm.diloco_without_waiting)
+    yield rectangle(BARS_LEFT, top - 2, scale * swarm.limit, 4 * BAR_HEIGHT + 4, LIMIT_COLOR)
+    # The limit's label keeps clear of those of the bars.
+    limit_x = BARS_LEFT + max(scale * swarm.limit + 6, scale * max(each or 0.0 for each in values) + 42)
     yield text(limit_x, middle, f"limit {round(swarm.limit, 1):g}", FAINT_INK)
     for number, (value, color) in enumerate(zip(values, METHODS.values(), strict=True)):
         if value is not None:

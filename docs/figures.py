@@ -70,8 +70,8 @@ def table(report: Result, *others: Result) -> str:
     return paragraphs(wrap(f"{report['title']}:"), markdown(report["columns"], rows), *map(remarks, reports))
 
 
-def second_peer(report: Result) -> str:
-    """Return the table of second_peer.py. The text beside it discusses the rows in which two peers do worse."""
+def discussed(report: Result) -> str:
+    """Return a table without its failed checks, which the text beside it has to discuss."""
     return table({**report, "failures": []})
 
 
@@ -183,35 +183,33 @@ def projection(comparison: Result) -> str:
     return markdown(columns, rows)
 
 
-def speedups(*comparisons: Result) -> str:
-    """Return one row for each swarm of speedup.toml, whose runs may have been recorded in several parts.
-
-    A run in a later part replaces one with the same label in an earlier part.
-    """
+def speedups(comparison: Result) -> str:
+    """Return one row for each swarm of speedup.toml."""
     columns = {
         "swarm": ("swarm", ""),
         "sweeps": ("sweeps", ",.0f"),
-        "validation loss": ("heldout_average", ".3f"),
+        "validation loss by seed": ("losses", ".3f"),
         "**peerloom**": ("peerloom", ".1f"),
         "forecast": ("forecast", ".1f"),
         "its error": ("error", "+.0%"),
-        **{name: (name, ".1f") for name in ("DiLoCo", "DiLoCo without waiting", "data-parallel")},
+        **{name: (name, ".1f") for name in ("DiLoCo", "Streaming DiLoCo", "DiLoCo without waiting", "data-parallel")},
         "limit": ("max_speedup", ".1f"),
     }
-    rows = _swarm_rows(comparisons)
+    rows = _swarm_rows(comparison)
     return markdown(
         columns, [row | {"error": row["peerloom"] and row["forecast"] / row["peerloom"] - 1} for row in rows]
     )
 
 
-def speedup_chart(*comparisons: Result) -> Chart:
+def speedup_chart(comparison: Result) -> Chart:
     """Return the rows of `speedups` as bars."""
-    rows = _swarm_rows(comparisons)
+    rows = _swarm_rows(comparison)
     swarms = [
         Speedups(
             textwrap.fill(row["swarm"], 18),
             row["peerloom"],
             row.get("DiLoCo"),
+            row.get("Streaming DiLoCo"),
             row.get("DiLoCo without waiting"),
             row["max_speedup"],
         )
@@ -224,10 +222,10 @@ def speedup_chart(*comparisons: Result) -> Chart:
     return Chart(speedup_bars(title, subtitle, swarms), f"{title}, with peerloom and with DiLoCo")
 
 
-def _swarm_rows(comparisons: Sequence[Result]) -> list[dict[str, Any]]:
+def _swarm_rows(comparison: Result) -> list[dict[str, Any]]:
     """Return peerloom's runs, with each method's speed-up under its name. Runs are labeled "SWARM, METHOD"."""
     swarms: dict[str, dict[str, Any]] = defaultdict(dict)
-    for row in _runs_with_speedups(comparisons):
+    for row in _runs_with_speedups(comparison, comparison):
         swarm, _, method = row["label"].partition(", ")
         swarms[swarm][method] = row["speedup"]
         if method == "peerloom":
@@ -235,22 +233,22 @@ def _swarm_rows(comparisons: Sequence[Result]) -> list[dict[str, Any]]:
     return sorted((each for each in swarms.values() if "swarm" in each), key=lambda row: (row["peers"], row["swarm"]))
 
 
-def _runs_with_speedups(comparisons: Sequence[Result]) -> list[dict[str, Any]]:
-    """Return the runs with their speed-ups over those labeled "alone", which are left out.
+def _runs_with_speedups(comparison: Result, reference: Result) -> list[dict[str, Any]]:
+    """Return the runs with their speed-ups over those of `reference` that are labeled "alone", which are left out.
 
     A run whose loss is below that of every baseline gets the speed-up of the best one, which is a lower bound.
     """
-    runs = {row["label"]: row for each in comparisons for row in each["runs"]}
-    ends = {label: (row["seconds_simulated"], row["heldout_average"]) for label, row in runs.items()}
-    baselines = [ends.pop(label) for label in runs if label.startswith("alone")]
+    alone = [row for row in reference["runs"] if row["label"].startswith("alone")]
+    baselines = [(row["seconds_simulated"], row["heldout_average"]) for row in alone]
     lowest = min(loss for _, loss in baselines)
     return [
-        runs[label] | {"speedup": interpolate_speedup(seconds, max(loss, lowest), baselines)}
-        for label, (seconds, loss) in ends.items()
+        row | {"speedup": interpolate_speedup(row["seconds_simulated"], max(row["heldout_average"], lowest), baselines)}
+        for row in comparison["runs"]
+        if row not in alone
     ]
 
 
-def shifts(*comparisons: Result) -> str:
+def shifts(reference: Result, comparison: Result) -> str:
     """Return the runs of shifts.toml, relative to the single machine of speedup.toml."""
     columns = {
         "run": ("label", ""),
@@ -258,7 +256,7 @@ def shifts(*comparisons: Result) -> str:
         "validation loss": ("heldout_average", ".3f"),
         "speed-up": ("speedup", ".2f"),
     }
-    return markdown(columns, _runs_with_speedups(comparisons))
+    return markdown(columns, _runs_with_speedups(comparison, reference))
 
 
 def race(report: Result) -> str:
@@ -312,12 +310,6 @@ def nodes(comparison: Result, variants: Result) -> str:
         for row in (*comparison["runs"], *variants["runs"])
     ]
     return markdown(columns, rows)
-
-
-def thin_swarm(report: Result) -> str:
-    """Return the thin swarm of home_swarm.py, without the row of another checkout."""
-    rows = [row for row in report["rows"] if "baseline" not in row["run"]]
-    return paragraphs(wrap(f"{report['title']}:"), markdown(report["columns"], rows))
 
 
 def weeks(*reports: Result) -> str:
@@ -404,7 +396,7 @@ def membership(report: Result) -> str:
 FIGURES: dict[str, Callable[..., str | Chart]] = {
     "table": table,
     "grid": grid,
-    "second_peer": second_peer,
+    "discussed": discussed,
     "gasloc": gasloc,
     "lordo": lordo,
     "federated": federated,
@@ -415,7 +407,6 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "race": race,
     "race_chart": race_chart,
     "nodes": nodes,
-    "thin_swarm": thin_swarm,
     "weeks": weeks,
     "codec_yield": codec_yield,
     "codec_cost": codec_cost,

@@ -78,30 +78,34 @@ def test_a_block_is_replaced_once_its_result_is_recorded(tmp_path: Path) -> None
 
 
 def test_bars_share_one_scale_that_fits_the_longest() -> None:
-    swarms = [Speedups("A & B", 2.0, 1.0, 3.0, limit=4.0), Speedups("two\nlines", 8.0, None, 20.0, limit=16.0)]
+    swarms = [
+        Speedups("A & B", 2.0, 1.0, 4.0, 3.0, limit=4.0),
+        Speedups("two\nlines", 8.0, None, 10.0, 20.0, limit=16.0),
+    ]
     chart = ElementTree.fromstring(speedup_bars("Title", "Subtitle", swarms))
-    for color, values in zip(METHODS.values(), ([2, 8], [1], [3, 20]), strict=True):
+    for color, values in zip(METHODS.values(), ([2, 8], [1], [4, 10], [3, 20]), strict=True):
         _legend, *bars = chart.findall(f"{{*}}rect[@fill='{color}']")
         assert [float(bar.attrib["width"]) for bar in bars] == [BARS_WIDTH * value / 20 for value in values]
     assert {"A & B", "lines", "20.0", "limit 16"} <= {each.text for each in chart.findall("{*}text")}
 
 
-def test_a_swarm_is_compared_with_baselines_that_were_recorded_separately() -> None:
-    def comparison(*runs: tuple[str, float, float]) -> figures.Result:
-        common = {"peers": 8, "sweeps": 500, "forecast": 3.0, "max_speedup": 8, "model_bytes": 140_000}
-        keys = ("label", "seconds_simulated", "heldout_average")
-        return {"runs": [common | dict(zip(keys, each, strict=True)) for each in runs]}
-
-    alone = comparison(("alone, 1", 10, 2.0), ("alone, 16", 160, 1.6))
-    swarm = comparison(("8, DiLoCo", 10, 1.9), ("8, peerloom", 10, 1.8), ("8, DiLoCo without waiting", 10, 1.7))
-    assert figures.speedups(alone, swarm).splitlines()[2:] == [
-        "| 8 | 500 | 1.800 | 4.0 | 3.0 | -25% | 2.0 | 8.0 | 8.0 |"
+def test_a_swarm_is_compared_with_the_time_that_one_machine_needs() -> None:
+    runs = [
+        ("alone, 1", 10, 2.0),
+        ("alone, 16", 160, 1.6),
+        ("8, DiLoCo", 10, 1.9),
+        ("8, peerloom", 10, 1.8),
+        ("8, Streaming DiLoCo", 20, 1.65),
+        ("8, DiLoCo without waiting", 10, 1.7),
+        ("8, data-parallel", 10, 1.5),
     ]
-    later = comparison(("8, peerloom", 10, 1.9), ("8, data-parallel", 10, 1.5))
-    assert figures.speedups(alone, swarm, later).splitlines()[2:] == [
-        "| 8 | 500 | 1.900 | 2.0 | 3.0 | +50% | 2.0 | 8.0 | 16.0 | 8.0 |"
+    common = {"peers": 8, "sweeps": 500, "forecast": 3.0, "max_speedup": 8, "model_bytes": 140_000}
+    keys = ("label", "seconds_simulated", "heldout_average")
+    comparison = {"runs": [common | dict(zip(keys, each, strict=True), losses=[each[2]]) for each in runs]}
+    assert figures.speedups(comparison).splitlines()[2:] == [
+        "| 8 | 500 | 1.800 | 4.0 | 3.0 | -25% | 2.0 | 5.7 | 8.0 | 16.0 | 8.0 |"
     ]
-    assert all(f">{each}<" in figures.speedup_chart(alone, swarm).svg for each in ("4.0", "2.0", "8.0"))
+    assert all(f">{each}<" in figures.speedup_chart(comparison).svg for each in ("4.0", "2.0", "5.7", "8.0"))
 
 
 def test_the_papers_methods_are_compared_at_their_best_learning_rates() -> None:
