@@ -55,7 +55,8 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def wheel(sdist: Path) -> Path:
     folder = sdist.parents[1] / "unpacked"
     with tarfile.open(sdist) as archive:
-        archive.extractall(folder, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has no filters.
+        archive.extractall(folder)
     (source,) = folder.iterdir()
     return build("wheel", source, folder.parent / "wheel")
 
