@@ -96,7 +96,17 @@ class Notifier:
 
     async def wait_for(self, predicate: Callable[[], object], timeout_s: float | None = None) -> None:
         """Wait until `predicate` is true, but at most `timeout_s` seconds. It is checked after each change."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
+        task = asyncio.current_task()
+        assert task is not None
+        cancellations = task.cancelling()
+        timeout = asyncio.timeout(timeout_s)
+        try:
+            async with timeout:
                 while not predicate():
                     await self._event.wait()
+        except TimeoutError:
+            pass
+        except asyncio.CancelledError:
+            # Debian 12 has Python 3.11.2, where a timeout raises this error if the task has been cancelled before.
+            if not timeout.expired() or task.cancelling() > cancellations:
+                raise

@@ -85,6 +85,24 @@ async def test_a_notifier_wakes_all_waiters_without_polling() -> None:
     assert checks == [0, 0, 1, 1, 3, 3]
 
 
+@pytest.mark.parametrize(("cancellations", "expected"), [(1, [3]), (2, [])])
+async def test_a_cancelled_task_can_wait_during_its_cleanup(cancellations: int, expected: list[float]) -> None:
+    cleaned_s = []
+
+    async def work() -> None:
+        try:
+            await asyncio.sleep(10)
+        finally:
+            await Notifier().wait_for(lambda: False, 2)
+            cleaned_s.append(runtime.monotonic())
+
+    task = asyncio.create_task(work())
+    for number in range(cancellations):
+        asyncio.get_running_loop().call_later(1 + number, task.cancel)
+    await asyncio.wait({task})
+    assert task.cancelled() and cleaned_s == expected
+
+
 async def test_an_error_is_not_chained_to_the_group_that_contains_it() -> None:
     with pytest.raises(KeyError) as raised:
         async with background(fail_after(1)):
