@@ -5,7 +5,8 @@ A page marks each of them with a function of this module and the names of its re
     <!-- figure: table(exchange) -->
     <!-- end -->
 
-The text in between is replaced by the function's output and, except in the main README, its source.
+The text in between is replaced by the function's output and, except in the main README, a link to each result.
+`commands()` takes no names, and lists the command of every result.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ PAGES = ("README.md", "docs/*.md", "benchmarks/README.md")
 RESULTS = Path("benchmarks", "results")
 PICTURES = Path("docs", "pictures")
 BLOCK = re.compile(
-    r"(?ms)^(?P<marker><!-- figure: (?P<figure>\w+)\((?P<names>[\w, ]+)\) -->)$(?P<text>.*?)^<!-- end -->$"
+    r"(?ms)^(?P<marker><!-- figure: (?P<figure>\w+)\((?P<names>[\w, ]*)\) -->)$(?P<text>.*?)^<!-- end -->$"
 )
 
 Result = Mapping[str, Any]
@@ -459,10 +460,19 @@ def wrap(text: str, indent: str = "") -> str:
     return textwrap.fill(text, 120, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
 
 
-def source(recorded: Mapping[str, Any], link: str) -> str:
-    """Return a line that says how a result was measured."""
+def link_result(path: Path, recorded: Mapping[str, Any], page: Path) -> str:
+    """Return a link to a result file, followed by the version that was measured."""
     version = recorded["version"] + (" with uncommitted changes" if recorded["is_dirty"] else "")
-    return f"<sub>[Measured]({link}) with {version} by `{recorded['command']}`</sub>"
+    return f"[{path.stem}]({os.path.relpath(path, page.parent)}), version {version}"
+
+
+def list_commands(root: Path, page: Path) -> str:
+    """Return a table of all results, with the commands that have produced them."""
+    records = {path: json.loads(path.read_text()) for path in sorted((root / RESULTS).glob("*.json"))}
+    rows = [
+        {"result": link_result(path, each, page), "command": f"`{each['command']}`"} for path, each in records.items()
+    ]
+    return markdown({"result": ("result", ""), "command": ("command", "")}, rows)
 
 
 # ---------------------------------------------------------------- pages
@@ -475,7 +485,7 @@ def pages(root: Path = ROOT) -> list[Path]:
 
 def result_files(block: re.Match[str], root: Path = ROOT) -> list[Path]:
     """Return the paths of a block's results."""
-    return [root / RESULTS / f"{name.strip()}.json" for name in block["names"].split(",")]
+    return [root / RESULTS / f"{name.strip()}.json" for name in block["names"].split(",") if name]
 
 
 def generate_page(page: Path, root: Path) -> dict[Path, str]:
@@ -483,6 +493,8 @@ def generate_page(page: Path, root: Path) -> dict[Path, str]:
     files = {}
 
     def replace(block: re.Match[str]) -> str:
+        if block["figure"] == "commands":
+            return paragraphs(block["marker"], list_commands(root, page), "<!-- end -->")
         function = FIGURES[block["figure"]]
         paths = result_files(block, root)
         records = {path: json.loads(path.read_text()) for path in paths}
@@ -491,7 +503,7 @@ def generate_page(page: Path, root: Path) -> dict[Path, str]:
             picture = root / PICTURES / f"{block['figure']}.svg"
             files[picture] = figure.svg
             figure = f"![{figure.description}]({os.path.relpath(picture, page.parent)})"
-        sources = "<br>\n".join(source(each, os.path.relpath(path, page.parent)) for path, each in records.items())
+        sources = f"<sub>Raw: {'; '.join(link_result(path, each, page) for path, each in records.items())}</sub>"
         return paragraphs(block["marker"], figure, "" if page == root / "README.md" else sources, "<!-- end -->")
 
     files[page] = BLOCK.sub(replace, page.read_text())

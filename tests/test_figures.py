@@ -50,7 +50,9 @@ def test_the_results_state_limitations_instead_of_failed_checks() -> None:
 def test_a_block_is_replaced_once_its_result_is_recorded(tmp_path: Path) -> None:
     page = tmp_path / "benchmarks" / "README.md"
     page.parent.mkdir()
-    page.write_text("Before\n<!-- figure: table(codec) -->\nold\n<!-- end -->\nAfter\n")
+    page.write_text(
+        "Before\n<!-- figure: table(codec) -->\nold\n<!-- end -->\nAfter\n<!-- figure: commands() -->\n<!-- end -->\n"
+    )
     with pytest.raises(FileNotFoundError, match=r"codec\.json"):
         figures.updated_files(tmp_path)
 
@@ -70,9 +72,14 @@ def test_a_block_is_replaced_once_its_result_is_recorded(tmp_path: Path) -> None
         "| c |  |",
         "- a note",
         "- **Failed check:** too slow",
-        "<sub>[Measured](results/codec.json) with 1.2 by `python x.py`</sub>",
+        "<sub>Raw: [codec](results/codec.json), version 1.2</sub>",
         "<!-- end -->",
         "After",
+        "<!-- figure: commands() -->",
+        "| result | command |",
+        "| --- | --- |",
+        "| [codec](results/codec.json), version 1.2 | `python x.py` |",
+        "<!-- end -->",
     ]
     assert not figures.updated_files(tmp_path)
 
