@@ -7,7 +7,6 @@ sleeping, as if each peer had its own GPU. Requires Linux and root.
     thin        What eight daemons are worth. Exits with 1 unless an auxiliary peer lowers their loss.
     allowance   The share of their allowance that daemons use, beside that of simulated peers with a tiny model. Exits
                 with 1 if the two differ by more than ten points.
-    projection  Four peers with AdamW, with and without the low-rank projection.
 """
 
 from __future__ import annotations
@@ -99,7 +98,7 @@ Events = Sequence[EventRecord]
 
 def main() -> None:
     """Run the benchmark."""
-    swarms = {"thin": measure_thin, "allowance": measure_allowance, "projection": measure_projection}
+    swarms = {"thin": measure_thin, "allowance": measure_allowance}
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--data", metavar="PATH", help="training text (default: the bundled novel)")
     parser.add_argument("--swarm", choices=swarms, default="thin", help="the peers (default: %(default)s)")
@@ -133,13 +132,6 @@ def measure_allowance(experiments: Mapping[str, Experiment], folder: Path) -> Re
             failures.append(f"{variant}: the daemons and the simulator do not agree")
     title = describe(experiments["daemons, gossip"], rows[0]["parameters"])
     return Report(title, ALLOWANCE_COLUMNS, rows, failures=failures)
-
-
-def measure_projection(experiments: Mapping[str, Experiment], folder: Path) -> Report:
-    """Return a row for each rank."""
-    chosen = [each for label, each in experiments.items() if label.startswith("projection")]
-    rows = [run_once(each, folder) | {"forecast": None} for each in chosen]
-    return Report(describe(chosen[0], rows[0]["parameters"]), COLUMNS, rows)
 
 
 def run_once(experiment: Experiment, folder: Path) -> Row:

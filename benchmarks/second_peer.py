@@ -29,7 +29,6 @@ from torch import Tensor, nn
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
 import peer
-from benchmarks import fashion_mnist
 from benchmarks.harness import ROOT, BenchmarkError, Report, log, run_benchmark
 from examples import nanogpt
 from peer.net.memory_network import Connection, MemoryNetwork
@@ -41,6 +40,7 @@ from tests.support.script import Script, flatten
 STEP_S, ROUND_S = 0.2, 5.0
 PRETRAINING_STEPS, PRETRAINING_LR = 3000, 3e-3
 NOVEL = ROOT / "peer" / "lm" / "data" / "assets" / "moby-dick.txt.gz"
+IMAGES, IMAGE_BATCH = Path("/usr/share/datasets/fashion-mnist"), 64
 
 UPLOAD_BITS = 0.5
 """The uplink in bits per parameter and step. For 125M parameters and steps of one second, this is 62 Mbit/s."""
@@ -120,24 +120,48 @@ def define_fine_tuning(folder: Path) -> Recipe:
     return replace(pretraining, create_model=partial(deepcopy, model))
 
 
+def load_images(part: str) -> tuple[Tensor, Tensor]:
+    """Return the part "train" or "t10k" of Fashion-MNIST: bytes of shape (n, 1, 28, 28), and their labels."""
+
+    def read(name: str, header_bytes: int) -> Tensor:
+        if not (path := IMAGES / f"{part}-{name}-ubyte.gz").exists():
+            raise BenchmarkError(f"'{path}' is missing; run `apt-get install dataset-fashion-mnist`")
+        return torch.frombuffer(bytearray(gzip.decompress(path.read_bytes())), dtype=torch.uint8)[header_bytes:]
+
+    return read("images-idx3", 16).view(-1, 1, 28, 28), read("labels-idx1", 8).long()
+
+
+def create_lenet() -> nn.Module:
+    """Return LeNet. Pooling before the ReLU gives the same function with less computation."""
+    return nn.Sequential(
+        *(nn.Conv2d(1, 6, 5), nn.MaxPool2d(2), nn.ReLU()),
+        *(nn.Conv2d(6, 16, 5), nn.MaxPool2d(2), nn.ReLU(), nn.Flatten()),
+        *(nn.Linear(256, 120), nn.ReLU(), nn.Linear(120, 84), nn.ReLU(), nn.Linear(84, 10)),
+    )
+
+
 def define_images() -> Recipe:
     """Return LeNet on Fashion-MNIST, with SGD, momentum, a warm-up and a cosine decay."""
-    train = fashion_mnist.Images.load(fashion_mnist.DATA, "train")
-    test = fashion_mnist.Images.load(fashion_mnist.DATA, "t10k")
+    (pixels, labels), test = load_images("train"), load_images("t10k")
+
+    def classify(model: nn.Module, pixels: Tensor, labels: Tensor) -> Tensor:
+        return nn.functional.cross_entropy(model(pixels / 255), labels)
 
     def backward(model: nn.Module, seed: int) -> Iterator[Tensor]:
-        for batch in train.batches(seed):
-            model.zero_grad()
-            torch.autograd.backward(loss := batch.loss(model))
-            yield loss
+        generator = torch.Generator().manual_seed(seed)
+        while True:
+            for rows in torch.randperm(len(labels), generator=generator).unfold(0, IMAGE_BATCH, IMAGE_BATCH):
+                model.zero_grad()
+                torch.autograd.backward(loss := classify(model, pixels[rows], labels[rows]))
+                yield loss
 
     return Recipe(
         0.08,
-        fashion_mnist.create_lenet,
+        create_lenet,
         lambda model, lr: torch.optim.SGD(model.parameters(), lr, momentum=0.9, weight_decay=5e-4),
         lambda position: min(10 * position, (1 + math.cos(math.pi * position)) / 2),
         backward,
-        torch.no_grad()(lambda model: float(test.loss(model))),
+        torch.no_grad()(lambda model: float(classify(model, *test))),
     )
 
 

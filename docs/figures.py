@@ -139,25 +139,6 @@ def _experiments(runs: Sequence[Row]) -> str:
     return markdown(columns, rows)
 
 
-def federated(*reports: Result) -> str:
-    """Return the rows of fashion_mnist.py by split and length, each with a summary of its learning curve.
-
-    If several recordings have the same row, the first one counts. The later ones provide the controls.
-    """
-    distinct: dict[tuple[str, str, int], Row] = {}
-    for row in (row for report in reports for row in report["rows"]):
-        summary = {}
-        if curve := row.get("curve"):
-            late = [point["accuracy"] for point in curve[len(curve) // 2 :]]
-            summary = {"gain": curve[-1].get("gain"), "range": f"{min(late):.0f} to {max(late):.0f}"}
-        distinct.setdefault((row["split"], row["method"], round(row["epochs"])), row | summary)
-    rows = list(distinct.values())
-    splits = [row["split"] for row in rows]
-    rows.sort(key=lambda row: (splits.index(row["split"]), round(row["epochs"])))
-    columns = reports[0]["columns"] | {"in the second half": ("range", ""), "gain": ("gain", ".1f")}
-    return table({**reports[0], "columns": columns, "rows": rows})
-
-
 def projection(comparison: Result) -> str:
     """Return one row for each pair of runs in projection.toml, the first of which has no projection."""
     columns = {
@@ -293,8 +274,8 @@ def _best_of_race(report: Result) -> list[dict[str, Any]]:
     return [{**min(each, key=lambda row: row["loss"] or math.inf), "tried": len(each)} for each in runs.values()]
 
 
-def nodes(comparison: Result, variants: Result) -> str:
-    """Return the runs of grids/nodes.toml, followed by those that were recorded with fewer seeds."""
+def nodes(comparison: Result) -> str:
+    """Return the runs of grids/nodes.toml, relative to the tuned node."""
     tuned = [row for row in comparison["runs"] if row["algorithm"] == "ddp"]
     baselines = [(row["seconds_simulated"], row["heldout_average"]) for row in tuned]
     columns = {
@@ -308,7 +289,7 @@ def nodes(comparison: Result, variants: Result) -> str:
         row
         | {"losses": ", ".join(f"{loss:.3f}" for loss in row["losses"])}
         | {"speedup": interpolate_speedup(row["seconds_simulated"], row["heldout_average"], baselines)}
-        for row in (*comparison["runs"], *variants["runs"])
+        for row in comparison["runs"]
     ]
     return markdown(columns, rows)
 
@@ -400,7 +381,6 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "discussed": discussed,
     "gasloc": gasloc,
     "lordo": lordo,
-    "federated": federated,
     "projection": projection,
     "speedups": speedups,
     "shifts": shifts,

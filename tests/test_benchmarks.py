@@ -11,9 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
 
-from benchmarks import fashion_mnist
 from benchmarks.harness import Report, alternate
 from peer.simulation.config import Grid
 from peer.simulation.network_model import Links
@@ -51,21 +49,6 @@ def test_two_variants_run_in_alternating_order() -> None:
     pairs = alternate(lambda: record("a", 2.0), lambda: record("b", 1.0), 3)
     assert order == ["a", "b", "b", "a", "a", "b"]
     assert pairs == [(2.0, 1.0)] * 3
-
-
-@pytest.mark.parametrize(("split", "labels_per_peer"), [("iid", 10), ("two-labels", 2)])
-def test_each_image_belongs_to_one_of_ten_peers(split: str, labels_per_peer: int) -> None:
-    labels = torch.arange(6000) // 600  # sorted, so that a split that does not shuffle fails
-    shares = fashion_mnist.split_rows(labels, split)
-    assert sorted(torch.cat(shares).tolist()) == list(range(6000))
-    assert [len(set(labels[rows].tolist())) for rows in shares] == [labels_per_peer] * 10
-
-
-def test_peers_with_the_same_label_have_equal_parts_of_it() -> None:
-    labels = torch.arange(6000) % 10
-    shares = fashion_mnist.split_rows(labels, "two-labels")
-    counts = torch.stack([labels[rows].bincount(minlength=10) for rows in shares])  # (peer, label)
-    assert torch.equal(counts, (counts > 0) * 600 // (counts > 0).sum(0))
 
 
 @pytest.mark.parametrize(
