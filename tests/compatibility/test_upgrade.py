@@ -1,4 +1,4 @@
-"""What the changelog promises to users of 0.7.0, which has written the home and the link of these tests."""
+"""What the changelog promises to users of older versions, which have written the homes and the link of these tests."""
 
 from __future__ import annotations
 
@@ -16,18 +16,19 @@ from peer.errors import ConfigError
 from peer.net.join_link import JoinLink
 from peer.net.version import Version
 
-HOME = Path(__file__).with_name("home-0.7.0")
 LINK = (
     "peerloom:67oBAUmaQZHFRbmPyHSkKQ4hWK9J5yWkBzggJUM1eQh3Ag2KJ5rQVw3U97WCy8czVbaLvd3hGjbL5HC6w24D4tx9Xr1BgXmrM9iLC3rh"
     "Dca5LqamwWSeY"
 )
 
 
-def test_the_model_of_an_old_home_is_exported(tmp_path: Path) -> None:
-    home = shutil.copytree(HOME, tmp_path / "home")
+@pytest.mark.parametrize("version", ["0.7.0", "0.8.0"])
+def test_the_model_of_an_old_home_is_exported(version: str, tmp_path: Path) -> None:
+    original = Path(__file__).with_name(f"home-{version}")
+    home = shutil.copytree(original, tmp_path / "home")
     result = CliRunner().invoke(export, [str(tmp_path / "model"), "--home", str(home)], catch_exceptions=False)
     assert result.exit_code == 0, result.output
-    (saved,) = HOME.glob("checkpoints/*/weights.safetensors")
+    (saved,) = original.glob("checkpoints/*/weights.safetensors")
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "model")
     exported = {f"weights/{name}": weight for name, weight in model.named_parameters()}
     torch.testing.assert_close(exported, load_file(saved), rtol=0, atol=0)
