@@ -78,7 +78,7 @@ class Simulate(Command, click.Group):
     "--sweeps",
     type=float,
     metavar="N",
-    help="Limit each peer's upload to N exchanges of the whole model in the run.  [default: unlimited]",
+    help="Give each peer an uplink on which peerloom can exchange the whole model N times.  [default: unlimited]",
 )
 @option(
     "--graph",

@@ -146,6 +146,8 @@ class Experiment:
         links = _load_links(self.links, self.peers)
         if self.algorithm != "peerloom" and any(each.gpus > 1 for each in links.peers):
             raise ConfigError(f"gpus only applies to peerloom; for {self.algorithm}, raise speed or data.batch instead")
+        if links.auxiliaries and self.algorithm in ("gasloc", "dadam") and self.graph != "complete":
+            raise ConfigError(f"{self.algorithm} uses no server on graph '{self.graph}'; remove the auxiliary group")
         if self.sweeps is None:
             return links
         bits_per_s = self.sweeps * self.sweep_bits / (self.run.rounds * self.round_s(links))

@@ -34,6 +34,14 @@ def test_defaults_are_the_smallest_preset_and_the_daemons_algorithm() -> None:
     assert (default.algorithm, default.peers, default.run) == ("peerloom", 8, NANO)
 
 
+@pytest.mark.parametrize("algorithm", ["gasloc", "dadam"])
+def test_a_server_is_refused_where_it_would_not_be_used(algorithm: str) -> None:
+    links = {"peers": [{}, {"auxiliary": True}]}
+    assert make(algorithm=algorithm, links=links, graph="complete").load_links().auxiliaries
+    with pytest.raises(ConfigError, match="remove the auxiliary group"):
+        make(algorithm=algorithm, links=links).load_links()
+
+
 def test_sections_override_the_presets_key_by_key() -> None:
     run = make(exchange={"codec": "none"}, data={"batch": 2}).run
     assert (run.exchange.codec, run.exchange.per_round) == ("none", NANO.exchange.per_round)
