@@ -15,6 +15,7 @@ from peer.lm.machines import DAY_S, MachineGroup, online_share
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.replica.state import shapes_of
+from peer.run.access import MAX_AUXILIARIES
 from peer.run.forecast import Forecast, Machine, estimate_speedup, run_seconds, with_auxiliary, with_downloads
 from peer.system.units import counted, rate, size
 
@@ -48,13 +49,16 @@ class AuxiliaryPlan:
         sent_bits_per_s = ONE_BIT_RATIO * self.received_bits_per_s
         daily_bytes = (sent_bits_per_s + self.received_bits_per_s) / 8 * self.online * DAY_S
         cores = math.ceil(self.received_bits_per_s / WEIGHTS_PER_CORE_S)
-        limit = "; raise its --max-upload, or appoint several" if sent_bits_per_s > SERVER_BITS_PER_S else ""
-        speed = (
-            f"would raise the worth to {self.speedup:.1f}, on a server with {counted(cores, 'core')}, "
-            f"{rate(sent_bits_per_s)} of upload and {size(round(daily_bytes))} of traffic per day{limit}"
+        server = (
+            f"a server with {counted(cores, 'core')}, {rate(sent_bits_per_s)} of upload "
+            f"and {size(round(daily_bytes))} of traffic per day"
         )
+        if sent_bits_per_s > SERVER_BITS_PER_S:
+            server += f"; raise its --max-upload, or divide this among up to {MAX_AUXILIARIES} servers"
         handover = "is needed to keep the model between shifts, or else work is lost"
-        gains = [handover] * self.keeps_model + [speed] * self.is_useful
+        if not self.is_useful:
+            return f"an auxiliary peer (peer run appoint) {handover}; it uses at most {server}"
+        gains = [handover] * self.keeps_model + [f"would raise the worth to {self.speedup:.1f}, on {server}"]
         return f"an auxiliary peer (peer run appoint) {'; it also '.join(gains)}"
 
 

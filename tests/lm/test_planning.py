@@ -115,7 +115,8 @@ def test_an_auxiliary_peer_helps_thin_uplinks_but_not_a_swarm_that_has_fiber() -
 @pytest.mark.parametrize(("others", "is_needed"), [([], True), (["t4@1Gbit"], False)])
 def test_shifts_need_an_auxiliary_peer_unless_a_member_stays(others: list[str], is_needed: bool) -> None:
     groups = list(map(parse_group, ["6xrtx4070@1Gbit:2h", *others]))
-    assert ("is needed" in planning.plan_run(RUN, groups, in_shifts=True).advice[-1]) == is_needed
+    advice = planning.plan_run(RUN, groups, in_shifts=True).advice[-1]
+    assert ("is needed" in advice) == ("of traffic per day" in advice) == is_needed
 
 
 def test_a_server_has_traffic_only_while_its_members_train() -> None:
