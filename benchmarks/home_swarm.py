@@ -102,10 +102,16 @@ def main() -> None:
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--data", metavar="PATH", help="training text (default: the bundled novel)")
     parser.add_argument("--swarm", choices=swarms, default="thin", help="the peers (default: %(default)s)")
+    parser.add_argument("--peers", type=int, default=8, help="number of members (default: %(default)s)")
 
     def measure(options: Namespace, folder: Path) -> Report:
+        folder /= f"{options.peers}-peers"
         folder.mkdir(parents=True, exist_ok=True)
-        return swarms[options.swarm]({each.label: each for each in Grid.load(GRID, options.data).experiments}, folder)
+        experiments = {
+            each.label: each if each.label in BASELINES else replace(each, peers=options.peers)
+            for each in Grid.load(GRID, options.data).experiments
+        }
+        return swarms[options.swarm](experiments, folder)
 
     run_benchmark(parser, measure)
 
