@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Repeat swarms of speedup.toml with one mechanism turned off, to show what it is worth.
+"""Repeat swarms of speedup.toml with one change each: a mechanism is turned off, or an alternative is tried.
 
 `--keep` reuses finished runs, including those of `peer simulate compare benchmarks/speedup.toml --out FOLDER`.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from argparse import ArgumentParser, Namespace
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from pathlib import Path
@@ -22,6 +22,11 @@ import torch
 
 from benchmarks.harness import ROOT, Report, log, run_benchmark
 from peer.averaging.pacing import Pacer
+from peer.lm.optim.orthogonalization import is_hidden_matrix, orthogonalize
+from peer.replica.outer_rule import SWEEPS_PER_LAG
+from peer.replica.outer_step import outer_step
+from peer.replica.scratch import Scratch
+from peer.replica.state import State
 from peer.simulation import results
 from peer.simulation.config import Grid, folder_name
 from peer.simulation.runner import Job, Simulation, load_corpora, plan
@@ -29,7 +34,7 @@ from peer.simulation.runner import Job, Simulation, load_corpora, plan
 CPU = torch.device("cpu")
 COLUMNS = {
     "swarm": ("swarm", ""),
-    "without": ("without", ""),
+    "change": ("change", ""),
     "seeds": ("seeds", "d"),
     "sweeps": ("sweeps", ".0f"),
     "validation loss": ("loss", ".3f"),
@@ -38,12 +43,11 @@ COLUMNS = {
 
 
 class Ablation(NamedTuple):
-    """A swarm of the grid, and a context in which one mechanism is off."""
+    """A swarm of the grid, its seeds, and a context for each change with which it is repeated."""
 
     swarm: str
     seeds: tuple[int, ...]
-    mechanism: str
-    turn_off: Callable[[], AbstractContextManager[object]]
+    changes: Mapping[str, Callable[[], AbstractContextManager[object]]]
 
 
 @contextmanager
@@ -56,13 +60,32 @@ def toy_proportions() -> Iterator[None]:
         yield
 
 
+@torch.no_grad()
+def orthogonalized_outer_step(state: State, gain: float, rate: float, scratch: Scratch) -> None:
+    """Move each hidden matrix along the polar factor of its local update, by the same distance, as 0.8.0 did."""
+    hidden = {name: weight for name, weight in state.weights.items() if is_hidden_matrix(name, weight.shape)}
+    updates = {name: weight - state.anchor[name] for name, weight in hidden.items()}
+    outer_step(state, gain, rate, scratch)
+    for name, update in updates.items():
+        direction = orthogonalize(update[None], torch.float32)[0]
+        direction = (direction * update.norm() / direction.norm()).nan_to_num()
+        hidden[name].add_(direction - update, alpha=(1 - 1 / gain) * rate)
+
+
 ABLATIONS = (
-    Ablation("8 equal peers", (0,), "a real model's proportions", toy_proportions),
+    Ablation(
+        "20 unequal peers",
+        (0,),
+        {
+            "orthogonalized outer step": partial(patch, "peer.replica.replica.outer_step", orthogonalized_outer_step),
+            "twice the lag": partial(patch, "peer.replica.outer_rule.SWEEPS_PER_LAG", 2 * SWEEPS_PER_LAG),
+        },
+    ),
+    Ablation("8 equal peers", (0,), {"whole frames, as in the simulator of 0.8.0": toy_proportions}),
     Ablation(
         "20 unequal peers in shifts",
         (0, 1, 2),
-        "a joiner's estimate of the second moments",
-        partial(patch, "peer.replica.replica.estimate_second_moments"),
+        {"joiners start without second moments": partial(patch, "peer.replica.replica.estimate_second_moments")},
     ),
 )
 
@@ -77,7 +100,7 @@ def simulate(job: Job) -> results.Outcome:
 
 
 def measure(options: Namespace, folder: Path) -> Report:
-    """Return two rows for each ablation: with the mechanism, and without it."""
+    """Return a row for each swarm as it is, followed by one for each change."""
     grid = Grid.load(ROOT / "benchmarks" / "speedup.toml", options.data)
 
     def run(label: str, seeds: tuple[int, ...], folder: Path) -> dict[str, Any]:
@@ -91,11 +114,12 @@ def measure(options: Namespace, folder: Path) -> Report:
 
     alone = [run(label, (), folder) for label in sorted({each.label for each in grid.chosen(["alone*"], ())})]
     rows = []
-    for swarm, seeds, mechanism, turn_off in ABLATIONS:
+    for swarm, seeds, changes in ABLATIONS:
         label = f"{swarm}, peerloom"
         rows.append(run(label, seeds, folder) | {"swarm": swarm})
-        with turn_off():
-            rows.append(run(label, seeds, folder / folder_name(f"without {mechanism}")) | {"without": mechanism})
+        for change, context in changes.items():
+            with context():
+                rows.append(run(label, seeds, folder / folder_name(change)) | {"change": change})
     baselines = [(each["seconds"], each["loss"]) for each in alone]
     for row in rows:
         row["speedup"] = results.interpolate_speedup(row["seconds"], row["loss"], baselines)
