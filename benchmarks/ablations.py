@@ -79,6 +79,7 @@ ABLATIONS = (
         {
             "orthogonalized outer step": partial(patch, "peer.replica.replica.outer_step", orthogonalized_outer_step),
             "twice the lag": partial(patch, "peer.replica.outer_rule.SWEEPS_PER_LAG", 2 * SWEEPS_PER_LAG),
+            "half the lag": partial(patch, "peer.replica.outer_rule.SWEEPS_PER_LAG", SWEEPS_PER_LAG / 2),
         },
     ),
     Ablation("8 equal peers", (0,), {"whole frames, as in the simulator of 0.8.0": toy_proportions}),
