@@ -124,7 +124,8 @@ class Rehearsal(Processes):
         self.launched_s.setdefault(name, time.time())
         self.step_s = self.homes[name].step_s
         self.command = self.daemon
-        self.start(name, "join", *([self._links[name]] if is_invited else words), "--home", self.folder / name)
+        link = [self._links[name]] if is_invited else []
+        self.start(name, "join", *link, *words, "--home", self.folder / name)
         self.command = [PEER]
 
     def open_run(self, has_auxiliary: bool) -> None:
