@@ -104,6 +104,19 @@ def test_it_catches_up_with_members_that_it_has_fallen_behind(tmp_path: Path) ->
     play(tmp_path, scenario, run=replace(RUN, outer=OuterConfig(gain=1.0)))
 
 
+def test_it_serves_joiners_as_soon_as_it_has_the_model_also_in_the_first_round(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        swarm.start_members(1)
+        await asyncio.sleep(40)
+        swarm.start_server()
+        await swarm.until(lambda: swarm.events(SERVER, "start"))
+        (joiner,) = swarm.start_members(1)
+        await swarm.until(lambda: swarm.events(joiner, "start"))
+        assert [(each["donor"], each["round"]) for each in swarm.events(joiner, "state-sync")] == [(SERVER, 0)]
+
+    play(tmp_path, scenario, run=replace(RUN, round_seconds=120.0))
+
+
 @pytest.mark.slow
 def test_a_slice_on_which_its_download_is_outdated_is_averaged_all_the_same(tmp_path: Path) -> None:
     async def scenario(swarm: AuxiliarySwarm) -> None:
