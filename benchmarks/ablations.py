@@ -23,7 +23,6 @@ import torch
 from benchmarks.harness import ROOT, Report, log, run_benchmark
 from peer.averaging.pacing import Pacer
 from peer.lm.optim.orthogonalization import is_hidden_matrix, orthogonalize
-from peer.replica.outer_rule import SWEEPS_PER_LAG
 from peer.replica.outer_step import outer_step
 from peer.replica.scratch import Scratch
 from peer.replica.state import State
@@ -38,7 +37,6 @@ COLUMNS = {
     "seeds": ("seeds", "d"),
     "sweeps": ("sweeps", ".0f"),
     "validation loss": ("loss", ".3f"),
-    "speed-up": ("speedup", ".2f"),
 }
 
 
@@ -73,16 +71,12 @@ def orthogonalized_outer_step(state: State, gain: float, rate: float, scratch: S
 
 
 ABLATIONS = (
+    Ablation("8 equal peers", (1,), {"whole frames, as in the simulator of 0.8.0": toy_proportions}),
     Ablation(
         "20 unequal peers",
-        (0,),
-        {
-            "orthogonalized outer step": partial(patch, "peer.replica.replica.outer_step", orthogonalized_outer_step),
-            "twice the lag": partial(patch, "peer.replica.outer_rule.SWEEPS_PER_LAG", 2 * SWEEPS_PER_LAG),
-            "half the lag": partial(patch, "peer.replica.outer_rule.SWEEPS_PER_LAG", SWEEPS_PER_LAG / 2),
-        },
+        (1,),
+        {"orthogonalized outer step": partial(patch, "peer.replica.replica.outer_step", orthogonalized_outer_step)},
     ),
-    Ablation("8 equal peers", (0,), {"whole frames, as in the simulator of 0.8.0": toy_proportions}),
     Ablation(
         "20 unequal peers in shifts",
         (0, 1, 2),
@@ -113,7 +107,6 @@ def measure(options: Namespace, folder: Path) -> Report:
             "loss": fmean(each.heldout_average for each in outcomes),
         }
 
-    alone = [run(label, (), folder) for label in sorted({each.label for each in grid.chosen(["alone*"], ())})]
     rows = []
     for swarm, seeds, changes in ABLATIONS:
         label = f"{swarm}, peerloom"
@@ -121,9 +114,6 @@ def measure(options: Namespace, folder: Path) -> Report:
         for change, context in changes.items():
             with context():
                 rows.append(run(label, seeds, folder / folder_name(change)) | {"change": change})
-    baselines = [(each["seconds"], each["loss"]) for each in alone]
-    for row in rows:
-        row["speedup"] = results.interpolate_speedup(row["seconds"], row["loss"], baselines)
     return Report("swarms of speedup.toml, with 35 thousand parameters", COLUMNS, rows)
 
 
