@@ -18,6 +18,7 @@ DOTS_LEFT = 310
 DOTS_WIDTH = 380
 DOT_ROW_HEIGHT = 21
 DOT_GAP = 16
+CURVES_LEFT, CURVES_WIDTH, CURVES_HEIGHT = 70, 660, 300
 CENTERED = 'text-anchor="middle"'
 DASHED = 'stroke-dasharray="4 3"'
 
@@ -30,6 +31,11 @@ METHODS = {
     "DiLoCo without waiting": "#f2bf8c",
 }
 """The names and colors of a group's bars."""
+
+CURVE_COLORS = ("#0b7f62", "#2b6cb0", "#8e44ad", "#4fb3bf", "#d9730d", "#8c4a08")
+
+Curve = Sequence[Sequence[float]]
+"""Pairs of a time in minutes and a loss."""
 
 
 class Speedups(NamedTuple):
@@ -50,30 +56,37 @@ class Speedups(NamedTuple):
 
 
 def speedup_bars(title: str, subtitle: str, swarms: Sequence[Speedups]) -> str:
-    """Return horizontal bars, grouped by swarm and on one scale. The white card suits light and dark pages."""
+    """Return horizontal bars, grouped by swarm and on one scale."""
     height = HEADER_HEIGHT + GROUP_HEIGHT * len(swarms)
     scale = BARS_WIDTH / max(value or 0.0 for each in swarms for value in each[1:])
-    lines = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height + MARGIN}"'
-        f' viewBox="0 0 {WIDTH} {height + MARGIN}" font-family="Helvetica, Arial, sans-serif" font-size="13">',
-        f"<title>{escape(title)}</title>",
-        f'<rect width="{WIDTH}" height="{height + MARGIN}" rx="8" fill="#fff"/>',
-        text(MARGIN, 26, title, style='font-size="16" font-weight="bold"'),
-        text(MARGIN, 47, subtitle, FAINT_INK),
-        *legend(73),
-    ]
+    lines = [*card(title, subtitle, height + MARGIN), *legend(METHODS | {"limit: total speed": LIMIT_COLOR})]
     for number, swarm in enumerate(swarms):
         lines += group(swarm, HEADER_HEIGHT + GROUP_HEIGHT * number + 14, scale)
     return "\n".join([*lines, "</svg>\n"])
 
 
-def legend(y: float) -> Iterator[str]:
-    """Yield a line that names the colors."""
+def card(title: str, subtitle: str, height: float) -> list[str]:
+    """Return the beginning of a chart. The white card suits light and dark pages."""
+    return [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}"'
+        f' viewBox="0 0 {WIDTH} {height}" font-family="Helvetica, Arial, sans-serif" font-size="13">',
+        f"<title>{escape(title)}</title>",
+        f'<rect width="{WIDTH}" height="{height}" rx="8" fill="#fff"/>',
+        text(MARGIN, 26, title, style='font-size="16" font-weight="bold"'),
+        text(MARGIN, 47, subtitle, FAINT_INK),
+    ]
+
+
+def legend(colors: Mapping[str, str], y: float = 73) -> Iterator[str]:
+    """Yield the names of the colors, which continue on the next line where necessary."""
     x = MARGIN
-    for name, color in (METHODS | {"limit: total speed": LIMIT_COLOR}).items():
+    for name, color in colors.items():
+        width = 40 + round(6.4 * len(name))
+        if x + width > WIDTH + MARGIN:
+            x, y = MARGIN, y + 20
         yield rectangle(x, y - 6, 12, 12, color)
         yield text(x + 17, y, name)
-        x += 40 + round(6.4 * len(name))
+        x += width
 
 
 def group(swarm: Speedups, top: float, scale: float) -> Iterator[str]:
@@ -110,12 +123,7 @@ def loss_dots(title: str, subtitle: str, groups: Mapping[str, Mapping[str, float
     bottom = HEADER_HEIGHT + sum(DOT_ROW_HEIGHT * len(each) + DOT_GAP for each in groups.values()) - DOT_GAP
     height = bottom + 52
     lines = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}"'
-        f' viewBox="0 0 {WIDTH} {height}" font-family="Helvetica, Arial, sans-serif" font-size="13">',
-        f"<title>{escape(title)}</title>",
-        f'<rect width="{WIDTH}" height="{height}" rx="8" fill="#fff"/>',
-        text(MARGIN, 26, title, style='font-size="16" font-weight="bold"'),
-        text(MARGIN, 47, subtitle, FAINT_INK),
+        *card(title, subtitle, height),
         text(DOTS_LEFT + DOTS_WIDTH / 2, bottom + 34, "validation loss (lower is better)", FAINT_INK, CENTERED),
     ]
     labeled = [tick / 10 for tick in ticks[:: 1 + len(ticks) // 12]]
@@ -149,6 +157,37 @@ def loss_dots(title: str, subtitle: str, groups: Mapping[str, Mapping[str, float
         lines.append(f'<path d="M{to_x(alone):.1f} {HEADER_HEIGHT - 6}V{bottom + 4}" stroke="{INK}" {DASHED}/>')
         lines.append(text(to_x(alone), HEADER_HEIGHT - 15, f"one machine: {alone:.3f}", style=CENTERED))
     return "\n".join([*lines, *dots, "</svg>\n"])
+
+
+def loss_curves(title: str, subtitle: str, runs: Mapping[str, Sequence[Curve]]) -> str:
+    """Return the loss over time. A run has several curves if it was interrupted.
+
+    The axis ends at 1.5 times the lowest loss, so that the ends of the curves can be told apart.
+    """
+    points = [point for curves in runs.values() for curve in curves for point in curve]
+    lowest, end = min(loss for _, loss in points), max(minutes for minutes, _ in points)
+    ticks = [tenths / 10 for tenths in range(math.floor(10 * lowest), math.ceil(15 * lowest) + 1)]
+    top = HEADER_HEIGHT + 30
+    bottom = top + CURVES_HEIGHT
+
+    def to_x(minutes: float) -> float:
+        return CURVES_LEFT + CURVES_WIDTH * minutes / end
+
+    def to_y(loss: float) -> float:
+        return bottom - CURVES_HEIGHT * (loss - ticks[0]) / (ticks[-1] - ticks[0])
+
+    colors = dict(zip(runs, CURVE_COLORS, strict=False))
+    lines = [*card(title, subtitle, bottom + 52), *legend(colors)]
+    for loss in ticks:
+        lines.append(rectangle(CURVES_LEFT, to_y(loss) - 0.5, CURVES_WIDTH, 1, LIMIT_COLOR))
+        lines.append(text(CURVES_LEFT - 10, to_y(loss), f"{loss:.1f}", FAINT_INK, 'text-anchor="end"'))
+    lines += [text(to_x(each), bottom + 14, str(each), FAINT_INK, CENTERED) for each in range(0, int(end) + 1, 30)]
+    lines.append(text(to_x(end / 2), bottom + 34, "minutes", FAINT_INK, CENTERED))
+    for name, curves in runs.items():
+        for curve in curves:
+            shown = " ".join(f"{to_x(minutes):.1f},{to_y(loss):.1f}" for minutes, loss in curve if loss <= ticks[-1])
+            lines.append(f'<polyline points="{shown}" fill="none" stroke="{colors[name]}" stroke-width="2"/>')
+    return "\n".join([*lines, "</svg>\n"])
 
 
 def rectangle(x: float, y: float, width: float, height: float, color: str) -> str:

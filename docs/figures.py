@@ -22,7 +22,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from docs.charts import Speedups, loss_dots, speedup_bars
+from docs.charts import Speedups, loss_curves, loss_dots, speedup_bars
 from peer.simulation.results import interpolate_speedup
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -165,8 +165,8 @@ def projection(comparison: Result) -> str:
     return markdown(columns, rows)
 
 
-def speedups(comparison: Result) -> str:
-    """Return one row for each swarm of speedup.toml."""
+def speedups(comparison: Result, *repeats: Result) -> str:
+    """Return one row for each swarm of speedup.toml. `repeats` have further seeds of some of its runs."""
     columns = {
         "swarm": ("swarm", ""),
         "sweeps": ("sweeps", ",.0f"),
@@ -177,15 +177,15 @@ def speedups(comparison: Result) -> str:
         **{name: (name, ".1f") for name in ("DiLoCo", "Streaming DiLoCo", "DiLoCo without waiting", "data-parallel")},
         "limit": ("max_speedup", ".1f"),
     }
-    rows = _swarm_rows(comparison)
+    rows = _swarm_rows(_merge_seeds(comparison, repeats))
     return markdown(
         columns, [row | {"error": row["peerloom"] and row["forecast"] / row["peerloom"] - 1} for row in rows]
     )
 
 
-def speedup_chart(comparison: Result) -> Chart:
+def speedup_chart(comparison: Result, *repeats: Result) -> Chart:
     """Return the rows of `speedups` as bars."""
-    rows = _swarm_rows(comparison)
+    rows = _swarm_rows(_merge_seeds(comparison, repeats))
     swarms = [
         Speedups(
             textwrap.fill(row["swarm"], 18),
@@ -204,6 +204,17 @@ def speedup_chart(comparison: Result) -> Chart:
     return Chart(speedup_bars(title, subtitle, swarms), f"{title}, with peerloom and with DiLoCo")
 
 
+def _merge_seeds(comparison: Result, repeats: Sequence[Result]) -> Result:
+    """Return a comparison whose losses and sweeps include those of the runs with the same label in `repeats`."""
+    runs = []
+    for run in comparison["runs"]:
+        same = [run, *(each for repeat in repeats for each in repeat["runs"] if each["label"] == run["label"])]
+        losses = [loss for each in same for loss in each["losses"]]
+        sweeps = fmean([each["sweeps"] for each in same], [len(each["losses"]) for each in same])
+        runs.append(run | {"losses": losses, "heldout_average": fmean(losses), "sweeps": sweeps})
+    return {"runs": runs}
+
+
 def _swarm_rows(comparison: Result) -> list[dict[str, Any]]:
     """Return peerloom's runs, with each method's speed-up under its name. Runs are labeled "SWARM, METHOD"."""
     swarms: dict[str, dict[str, Any]] = defaultdict(dict)
@@ -220,14 +231,26 @@ def _runs_with_speedups(comparison: Result, reference: Result) -> list[dict[str,
 
     A run whose loss is below that of every baseline gets the speed-up of the best one, which is a lower bound.
     """
-    alone = [row for row in reference["runs"] if row["label"].startswith("alone")]
-    baselines = [(row["seconds_simulated"], row["heldout_average"]) for row in alone]
+    baselines = _baselines(reference)
     lowest = min(loss for _, loss in baselines)
     return [
         row | {"speedup": interpolate_speedup(row["seconds_simulated"], max(row["heldout_average"], lowest), baselines)}
         for row in comparison["runs"]
-        if row not in alone
+        if not row["label"].startswith("alone")
     ]
+
+
+def _baselines(comparison: Result) -> list[tuple[float, float]]:
+    """Return the duration and the loss of each run that is labeled "alone"."""
+    alone = [row for row in comparison["runs"] if row["label"].startswith("alone")]
+    return [(row["seconds_simulated"], row["heldout_average"]) for row in alone]
+
+
+def ablations(reference: Result, report: Result) -> str:
+    """Return the table of ablations.py, with the speed-ups over the single machine of speedup.toml."""
+    baselines = _baselines(reference)
+    rows = [row | {"speedup": interpolate_speedup(row["seconds"], row["loss"], baselines)} for row in report["rows"]]
+    return markdown({**report["columns"], "speed-up": ("speedup", ".2f")}, rows)
 
 
 def shifts(reference: Result, comparison: Result) -> str:
@@ -272,6 +295,25 @@ def _best_of_race(report: Result) -> list[dict[str, Any]]:
     for row in report["rows"]:
         runs[row["network"], row["method"]].append(row)
     return [{**min(each, key=lambda row: row["loss"] or math.inf), "tried": len(each)} for each in runs.values()]
+
+
+def long_run(swarm: Result, *alone: Result) -> str:
+    """Return the table of long_run.py's swarm, followed by its single machines, and the forecast."""
+    forecast = f"the forecast was a speed-up of {swarm['rows'][-1]['forecast']:.1f}"
+    return table({**swarm, "notes": [forecast, *swarm["notes"]]}, *alone)
+
+
+def long_run_chart(swarm: Result, *alone: Result) -> Chart:
+    """Return the loss of each home of long_run.py over time, and that of the best single machine of each report."""
+    best = [min(each["rows"], key=lambda row: row["loss"]) for each in alone]
+    curves = {row["run"]: row["curves"] for row in (*swarm["rows"], *best) if "curves" in row}
+    title = "Validation loss during the long run"
+    return Chart(loss_curves(title, swarm["title"], curves), f"{title}, for each home and for one machine")
+
+
+def long_run_sample(swarm: Result) -> str:
+    """Return the text that the swarm's exported model has generated, as a quotation."""
+    return textwrap.indent(wrap(" ".join(swarm["rows"][-1]["sample"].split())), "> ")
 
 
 def nodes(comparison: Result) -> str:
@@ -383,10 +425,14 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "lordo": lordo,
     "projection": projection,
     "speedups": speedups,
+    "ablations": ablations,
     "shifts": shifts,
     "speedup_chart": speedup_chart,
     "race": race,
     "race_chart": race_chart,
+    "long_run": long_run,
+    "long_run_chart": long_run_chart,
+    "long_run_sample": long_run_sample,
     "nodes": nodes,
     "weeks": weeks,
     "codec_yield": codec_yield,

@@ -12,7 +12,7 @@ import pytest
 from benchmarks.harness import BenchmarkError, Report
 from benchmarks.record import record, remove_folders
 from docs import figures
-from docs.charts import BARS_WIDTH, METHODS, Speedups, speedup_bars
+from docs.charts import BARS_WIDTH, CURVES_HEIGHT, CURVES_WIDTH, METHODS, Speedups, loss_curves, speedup_bars
 from docs.figures import BLOCK, RESULTS, ROOT
 from peer import __version__
 
@@ -113,6 +113,29 @@ def test_a_swarm_is_compared_with_the_time_that_one_machine_needs() -> None:
         "| 8 | 500 | 1.800 | 4.0 | 3.0 | -25% | 2.0 | 5.7 | 8.0 | 16.0 | 8.0 |"
     ]
     assert all(f">{each}<" in figures.speedup_chart(comparison).svg for each in ("4.0", "2.0", "5.7", "8.0"))
+
+
+def test_further_seeds_count_like_the_first() -> None:
+    common = {"peers": 8, "forecast": 4.0, "max_speedup": 8, "seconds_simulated": 10}
+    alone = [("alone, 1", 10, 2.0), ("alone, 16", 160, 1.6)]
+    runs = [{"label": a, "seconds_simulated": b, "heldout_average": c, "losses": [c], "sweeps": 0} for a, b, c in alone]
+    first = {"runs": [*runs, common | {"label": "8, peerloom", "losses": [1.7, 1.8], "sweeps": 300}]}
+    repeat = {"runs": [common | {"label": "8, peerloom", "losses": [1.9], "sweeps": 600}]}
+    assert figures.speedups(first, repeat).splitlines()[2:] == [
+        "| 8 | 400 | 1.700, 1.800, 1.900 | 4.0 | 4.0 | +0% | 8.0 |"
+    ]
+
+
+def test_curves_share_their_axes_and_show_an_interruption() -> None:
+    runs = {"ann": [[(0, 9.0), (10, 3.0)], [(30, 2.5), (40, 2.0)]], "ben": [[(20, 2.5), (40, 2.0)]]}
+    chart = ElementTree.fromstring(loss_curves("Title", "Subtitle", runs))
+    curves = [
+        [[*map(float, each.split(","))] for each in line.attrib["points"].split()]
+        for line in chart.findall("{*}polyline")
+    ]
+    right, bottom = curves[-1][-1]
+    relative = [[((right - x) / CURVES_WIDTH, (bottom - y) / CURVES_HEIGHT) for x, y in curve] for curve in curves]
+    assert relative == [[(0.75, 1)], [(0.25, 0.5), (0, 0)], [(0.5, 0.5), (0, 0)]]
 
 
 def test_the_papers_methods_are_compared_at_their_best_learning_rates() -> None:
