@@ -26,11 +26,16 @@ from torch.nn.parallel import DistributedDataParallel
 
 import peer
 from examples import nanogpt
+from peer.averaging.slices import MAX_SLICES
+from peer.system import event_log
 
 PORT = 29_500
 
-MAX_FINISH_S = 45.0
-"""Time after which the final averaging is stopped. On the slow network, DiLoCo needs about as long."""
+BATCH = 4
+"""Sequences per step. It is a third of nanoGPT's batch, so that four peers leave two cores half idle."""
+
+MAX_FINISH_S = 20.0
+"""Time after which the final averaging is stopped."""
 
 
 @dataclass(frozen=True)
@@ -41,10 +46,11 @@ class Job:
         host: The peer's index. Host 0 is the rendezvous, and delivers the model.
         survivors: Number of peers at the end. They are the first hosts.
         seconds: Duration of training.
-        step_s: Time in which a peer of full speed computes the gradients of the recipe's batch.
+        step_s: Time in which a peer of full speed computes the gradients of `BATCH` sequences.
         slowdown: How many times as long this peer needs.
         timeout_s: Time after which a silent peer is considered dead.
         setting: The method's tuned values. "lr" is the peak learning rate.
+        seed: Selects the initial weights and the batches.
     """
 
     host: int
@@ -56,6 +62,7 @@ class Job:
     slowdown: int
     timeout_s: float
     setting: Mapping[str, Any]
+    seed: int
     home: Path
 
 
@@ -74,19 +81,24 @@ class Contestant(ABC):
     """Makes up for a compression that needs a GPU."""
 
     def __init__(self, job: Job, rendezvous: str) -> None:
-        torch.manual_seed(0)
+        torch.manual_seed(job.seed)
         self.job = job
         self.model = nanogpt.GPT()
         self.inner = nanogpt.create_adamw(self.model, job.setting["lr"])
-        self.batch = nanogpt.BATCH
+        self.batch = BATCH
         self.rendezvous = rendezvous or job.address
-        self._generator = torch.Generator().manual_seed(job.host)
+        self._generator = torch.Generator().manual_seed(job.peers * job.seed + job.host)
 
     @classmethod
     def preload(cls) -> None:
         """Import what the method needs; raises ImportError."""
         for name in cls.MODULES:
             importlib.import_module(name)
+
+    @classmethod
+    def count_sweeps(cls, home: Path) -> float | None:
+        """Return how often a peer has exchanged the whole model, if the method reports that."""
+        return None
 
     @abstractmethod
     def connect(self) -> None:
@@ -128,6 +140,11 @@ class Peerloom(Contestant):
         )
         self._swarm = peer.Swarm(rendezvous or run, job.home, announce=job.address, lan=False)
         self.rendezvous = rendezvous or self._swarm.open().link
+
+    @classmethod
+    def count_sweeps(cls, home: Path) -> float:
+        events = event_log.read(home / "events.jsonl")
+        return float(sum(each["slices"] for each in events if each["event"] == "exchange")) / MAX_SLICES
 
     def connect(self) -> None:
         self._optimizer = peer.Optimizer(self._swarm, self.model, self.inner)
@@ -318,7 +335,7 @@ def _extract_8_bits(message: Any) -> torch.Tensor:
 class DDP(Contestant):
     """PyTorch's DistributedDataParallel over Gloo, in float16, and with PowerSGD if the setting has a "rank".
 
-    Each step has "batches" times the recipe's batch, of which a slow peer takes a smaller part. The all-reduce may
+    Each step has "batches" times `BATCH` sequences, of which a slow peer takes a smaller part. The all-reduce may
     overlap the backward pass of the last batch. After a crash, the survivors continue from their current state, as
     after an elastic restart that takes no time.
     """
@@ -327,7 +344,7 @@ class DDP(Contestant):
 
     def __init__(self, job: Job, rendezvous: str) -> None:
         super().__init__(job, rendezvous)
-        self.batch = nanogpt.BATCH * job.setting["batches"] // job.slowdown
+        self.batch = BATCH * job.setting["batches"] // job.slowdown
         self.model.register_forward_hook(lambda _, __, loss: loss / job.slowdown)  # All sequences count equally.
         self._store = TCPStore(self.rendezvous, PORT, is_master=job.host == 0, wait_for_workers=False)
         self._due_s = self._computed_s = 0.0

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Race peerloom against torchft's DiLoCo, hivemind and PyTorch's DDP, with nanoGPT's recipe on emulated networks.
+"""Race peerloom against torchft's DiLoCo, hivemind and PyTorch's DDP, with nanoGPT's model on emulated networks.
 
 Every method trains for the same time, and is judged by the validation loss of the model that it then delivers.
 Computation is padded to a fixed time per step, as if each peer had its own GPU. The time for which a method blocks is
@@ -21,7 +21,7 @@ import time
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from typing import Any
@@ -31,7 +31,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a sc
 import safetensors.torch
 import torch
 
-from benchmarks.contestants import CONTESTANTS, Contestant, Job
+from benchmarks.contestants import BATCH, CONTESTANTS, Contestant, Job
 from benchmarks.harness import BenchmarkError, Report, ResourceMeter, log, run_benchmark
 from examples import nanogpt
 from tests.wan import Line, Lines, Wan
@@ -45,29 +45,36 @@ SLOW_HOST, SLOWDOWN = 1, 4
 RELIABLE_TIMEOUT_S = 30.0
 """Failure timeout on networks without a crash, where a short one could only do harm."""
 
+REAL_PARAMETERS, REAL_STEP_S = 123.6e6, 3.0
+"""The run that the race stands for: gpt-125m on GPUs that train on 11 thousand tokens per second."""
+
+FINALISTS = 2
+"""Number of methods on each network whose best setting is repeated with further seeds."""
+
+SNAPSHOTS = 10
+"""Number of equal parts of a run, after each of which the loss is measured."""
+
 
 @dataclass(frozen=True)
 class Network:
-    """The connection of every peer.
+    """The connection of every peer in the real run. The race has the same bits per parameter and step, and the same
+    round trips per step.
 
     Attributes:
-        upload_bits: The uplink's capacity per parameter and step. 0.16 is that of 20 Mbit/s, for 125M parameters and
-            steps of a second.
-        download_ratio: Capacity of the downlink relative to the uplink.
         has_faults: Whether one peer is slow, and the last one is killed at half time.
     """
 
-    upload_bits: float
-    download_ratio: float
+    upload_mbit: float
+    download_mbit: float
     round_trip_ms: float
     mtu: int = 1500
     has_faults: bool = False
 
 
 NETWORKS = {
-    "fast": Network(370, 1, 2, mtu=65_535),
-    "slow": Network(0.16, 5, 50),
-    "faulty": Network(0.64, 5, 50, has_faults=True),
+    "fast": Network(10_000, 10_000, 1, mtu=65_535),
+    "slow": Network(20, 100, 50),
+    "faulty": Network(20, 100, 50, has_faults=True),
 }
 
 
@@ -77,30 +84,31 @@ def diloco(lr: float, steps: int, fragments: int, delay: int, momentum: float) -
 
 
 CANDIDATES: dict[str, dict[str, list[Row]]] = {
-    ALONE: {"none": [{"lr": 2}, {"lr": 3}]},
-    "peerloom": {name: [{"lr": 1}] for name in NETWORKS},
+    ALONE: {"none": [{"lr": lr} for lr in (0.002, 0.001, 0.003)]},
+    "peerloom": {name: [{"lr": lr} for lr in (0.002, 0.001, 0.003)] for name in NETWORKS},
     "diloco": {
-        "fast": [diloco(1.5, 8, 1, 0, 0.3), diloco(2, 4, 1, 0, 0.1)],
-        "slow": [diloco(1.5, 92, 4, 22, 0.3), diloco(1, 92, 4, 22, 0.6)],
-        "faulty": [diloco(1.5, 48, 4, 8, 0.3), diloco(1, 32, 2, 12, 0.6)],
+        "fast": [diloco(0.003, 8, 1, 0, 0.5), diloco(0.002, 8, 1, 0, 0.7), diloco(0.004, 4, 1, 0, 0.3)],
+        "slow": [diloco(0.002, 32, 4, 7, 0.6), diloco(0.003, 32, 4, 7, 0.6), diloco(0.002, 32, 4, 7, 0.8)],
+        "faulty": [diloco(0.002, 32, 2, 12, 0.6), diloco(0.003, 32, 2, 12, 0.4), diloco(0.002, 32, 2, 12, 0.4)],
     },
     "hivemind": {
-        "fast": [{"lr": 2, "steps": 12, "bits": 16}, {"lr": 1.25, "steps": 6, "bits": 16}],
-        "slow": [{"lr": lr, "steps": 12, "bits": 8, "part_kb": 32, "matchmaking_s": 10} for lr in (1.5, 1)],
-        "faulty": [{"lr": 1.5, "steps": 12, "bits": 8}, {"lr": 1, "steps": 12, "bits": 8, "part_kb": 64}],
+        "fast": [{"lr": lr, "steps": 24, "bits": 16} for lr in (0.004, 0.003, 0.006)],
+        "slow": [{"lr": lr, "steps": 24, "bits": 8, "part_kb": 64} for lr in (0.004, 0.003, 0.006)],
+        "faulty": [{"lr": lr, "steps": 24, "bits": 8, "part_kb": 64} for lr in (0.003, 0.002, 0.004)],
     },
     "ddp": {
-        "fast": [{"lr": lr, "batches": 1} for lr in (2, 3)],
-        "slow": [{"lr": lr, "batches": 1, "rank": rank} for lr, rank in ((1, 2), (0.5, 1))],
-        "faulty": [{"lr": lr, "batches": 1, "rank": rank} for lr, rank in ((1, 4), (0.5, 2))],
+        "fast": [{"lr": lr, "batches": 1} for lr in (0.004, 0.003, 0.006)],
+        "slow": [{"lr": 0.003, "batches": rank, "rank": rank} for rank in (1, 2, 4)],
+        "faulty": [{"lr": 0.003, "batches": rank, "rank": rank} for rank in (1, 2, 4)],
     },
 }
-"""Method → network → settings, the most promising first. "lr" is a multiple of the recipe's learning rate."""
+"""Method → network → settings, the most promising first."""
 
 COLUMNS = {
     "network": ("network", ""),
     "method": ("method", ""),
     "setting": ("description", ""),
+    "seed": ("seed", "d"),
     "validation loss": ("loss", ".3f"),
     "batches": ("batches", ",.0f"),
     "blocked": ("blocked_share", ".0%"),
@@ -108,6 +116,7 @@ COLUMNS = {
     "cores used": ("cores", ".1f"),
     "s after the deadline": ("finish_s", ".0f"),
     "MB sent per peer": ("sent_mb", ".1f"),
+    "sweeps": ("sweeps", ".0f"),
 }
 
 
@@ -124,6 +133,7 @@ class Entry:
     upload_mbit: float | None
     round_trip_ms: float | None
     timeout_s: float
+    seed: int = 0
 
     @property
     def name(self) -> str:
@@ -133,6 +143,20 @@ class Entry:
 
 
 # ------------------------------------------------------------------ a peer's process
+
+
+class Snapshots:
+    """Saves a model after each of the `SNAPSHOTS` parts of a run. The last snapshot is the delivered model."""
+
+    def __init__(self, model: torch.nn.Module, folder: Path) -> None:
+        folder.mkdir(exist_ok=True)
+        self._model, self._folder, self._count = model, folder, 0
+
+    def take(self, position: float) -> None:
+        """Save the snapshots that are due. `position` goes from 0 to 1 during the run."""
+        while self._count < math.floor(SNAPSHOTS * position):
+            self._count += 1
+            safetensors.torch.save_model(self._model, str(self._folder / f"{self._count}.safetensors"))
 
 
 def run_peer(referee: Connection, method: str, totals: Any) -> None:
@@ -147,10 +171,11 @@ def run_peer(referee: Connection, method: str, totals: Any) -> None:
         referee.recv()
         contestant.connect()
         referee.send(None)
-        train(contestant, referee.recv(), plain_step_s, totals)
+        snapshots = Snapshots(contestant.model, job.home)
+        train(contestant, referee.recv(), plain_step_s, totals, snapshots)
         contestant.finish()
         if job.host == 0:
-            safetensors.torch.save_model(contestant.model, str(job.home.with_name("model.safetensors")))
+            snapshots.take(1.0)
             referee.send(None)
         signal.pause()
 
@@ -159,22 +184,23 @@ def warm_up() -> float:
     """Train a spare model briefly, and return the CPU time of a plain optimizer step."""
     model = nanogpt.GPT()
     optimizer = nanogpt.create_adamw(model, nanogpt.LR)
-    nanogpt.compute_gradients(model, torch.Generator())
+    nanogpt.compute_gradients(model, torch.Generator(), BATCH)
     optimizer.step()
     began_s = time.thread_time()
     optimizer.step()
     return time.thread_time() - began_s
 
 
-def train(contestant: Contestant, start_s: float, plain_step_s: float, totals: Any) -> None:
+def train(contestant: Contestant, start_s: float, plain_step_s: float, totals: Any, snapshots: Snapshots) -> None:
     """Take padded steps until the deadline. A step that is late for lack of CPU time shortens the following ones.
 
     `totals` holds the number of batches, the time blocked, and the delay that has not been made up.
     """
     job = contestant.job
-    batches = contestant.batch / nanogpt.BATCH
+    batches = contestant.batch / BATCH
     due_s = start_s
     while (position := (time.monotonic() - start_s) / job.seconds) < 1:
+        snapshots.take(position)
         nanogpt.set_lr(contestant.inner, position)
         due_s += batches * job.step_s * job.slowdown
         blocked_s = contestant.compute_gradients(due_s)
@@ -191,16 +217,17 @@ def train(contestant: Contestant, start_s: float, plain_step_s: float, totals: A
 
 def run_alone(referee: Connection, entry: Entry, folder: Path) -> None:
     """Take as many steps as one machine would, without padding them, and save the model."""
-    torch.manual_seed(0)
+    torch.manual_seed(entry.seed)
     model = nanogpt.GPT()
     optimizer = nanogpt.create_adamw(model, entry.setting["lr"])
-    generator = torch.Generator().manual_seed(0)
+    generator = torch.Generator().manual_seed(entry.seed)
+    snapshots = Snapshots(model, folder / "peer-0")
     steps = round(entry.seconds / entry.step_s)
     for step in range(steps):
         nanogpt.set_lr(optimizer, step / steps)
-        nanogpt.compute_gradients(model, generator)
+        nanogpt.compute_gradients(model, generator, BATCH)
         optimizer.step()
-    safetensors.torch.save_model(model, str(folder / "model.safetensors"))
+        snapshots.take((step + 1) / steps)
     referee.send(steps)
     signal.pause()
 
@@ -273,9 +300,10 @@ def race(entry: Entry, folder: Path, patience_s: float) -> Row:
     """Train on the emulated network, and return the measurements other than the loss."""
     network = NETWORKS[entry.network]
     survivors = entry.peers - network.has_faults
-    assert entry.upload_mbit is not None
+    assert entry.upload_mbit is not None and entry.round_trip_ms is not None
     up_mbit = entry.upload_mbit * CONTESTANTS[entry.method].BANDWIDTH_FACTOR
-    line = Line(up_mbit, network.download_ratio * up_mbit, latency_ms=network.round_trip_ms / 4, queue_ms=300)
+    down_mbit = up_mbit * network.download_mbit / network.upload_mbit
+    line = Line(up_mbit, down_mbit, latency_ms=entry.round_trip_ms / 4, queue_ms=300)
     totals = [multiprocessing.RawArray("d", 3) for _ in range(entry.peers)]
     began_s = time.monotonic()
     with ExitStack() as stack:
@@ -301,6 +329,7 @@ def race(entry: Entry, folder: Path, patience_s: float) -> Row:
                 slowdown=SLOWDOWN if network.has_faults and host == SLOW_HOST else 1,
                 timeout_s=entry.timeout_s,
                 setting=entry.setting,
+                seed=entry.seed,
                 home=folder / f"peer-{host}",
             )
             worker.connection.send((wan.namespace(host), job, rendezvous))
@@ -330,6 +359,7 @@ def race(entry: Entry, folder: Path, patience_s: float) -> Row:
             "sent_mb": (count_sent_bytes() - sent_bytes) / survivors / 1e6,
             "startup_s": start_s - began_s,
             "cores": cores,
+            "sweeps": CONTESTANTS[entry.method].count_sweeps(folder / "peer-0"),
         }
 
 
@@ -342,30 +372,36 @@ def run_entry(entry: Entry, folder: Path, patience_s: float) -> Row:
         row |= (race_alone if entry.method == ALONE else race)(entry, folder, patience_s)
     except (BenchmarkError, ConnectionError) as error:
         return row | {"loss": None, "error": str(error)}
+    return row | {"loss": measure_loss(folder, SNAPSHOTS)}
+
+
+def measure_loss(folder: Path, snapshot: int) -> float | None:
+    """Return the validation loss of one of the first peer's snapshots, or None if it has diverged."""
     model = nanogpt.GPT()
-    safetensors.torch.load_model(model, folder / "model.safetensors")
+    safetensors.torch.load_model(model, folder / "peer-0" / f"{snapshot}.safetensors")
     loss = nanogpt.measure_validation_loss(model)
-    return row | {"loss": loss if math.isfinite(loss) else None}
+    return loss if math.isfinite(loss) else None
 
 
 def list_entries(options: Namespace) -> list[Entry]:
     """Return the selected runs. Every method's first candidate comes before any second one."""
     parameters = sum(each.numel() for each in nanogpt.GPT().parameters())
+    time_scale = options.step_seconds / REAL_STEP_S
+    bandwidth_scale = parameters / REAL_PARAMETERS / time_scale
     entries = []
     for number in range(options.candidates):
         for name in ("none", *options.networks):
             network = NETWORKS.get(name)
             for method in (each for each in options.methods if number < len(CANDIDATES[each].get(name, ()))):
-                setting = CANDIDATES[method][name][number]
                 entry = Entry(
                     method=method,
                     network=name,
-                    setting=setting | {"lr": round(setting["lr"] * nanogpt.LR, 9)},
+                    setting=CANDIDATES[method][name][number],
                     peers=options.peers if network else 1,
-                    seconds=options.seconds,
+                    seconds=options.steps * options.step_seconds,
                     step_s=options.step_seconds,
-                    upload_mbit=network.upload_bits * parameters / options.step_seconds / 1e6 if network else None,
-                    round_trip_ms=network.round_trip_ms if network else None,
+                    upload_mbit=network.upload_mbit * bandwidth_scale if network else None,
+                    round_trip_ms=network.round_trip_ms * time_scale if network else None,
                     timeout_s=options.timeout if network and network.has_faults else RELIABLE_TIMEOUT_S,
                 )
                 entries.append(entry)
@@ -384,21 +420,37 @@ def preload(methods: Sequence[str]) -> None:
 
 
 def measure(options: Namespace, folder: Path) -> Report:
-    """Return a row for each network, method and setting. Rows that are saved in the folder are reused."""
+    """Return a row for each network, method, setting and seed. Rows that are saved in the folder are reused.
+
+    The row of each method's best setting on a network also has its "curve": the loss of each snapshot.
+    """
     if options.peers < 3 and "faulty" in options.networks:
         raise BenchmarkError("the faulty network needs three peers; pass --peers 3, or select other --networks")
     preload(options.methods)
-    rows = []
-    for entry in list_entries(options):
+
+    def get_row(entry: Entry, with_curve: bool = False) -> Row:
         path = folder.resolve() / f"{entry.name}.json"
-        if not path.exists() or (options.retry and "error" in json.loads(path.read_text())):
-            path.write_text(json.dumps(run_entry(entry, path.with_suffix(""), options.patience)))
-        log(f"{entry.name}: {path.read_text()}")
-        rows.append(json.loads(path.read_text()))
+        row: Row = json.loads(path.read_text()) if path.exists() else {}
+        if not row or (options.retry and not with_curve and "error" in row):
+            row = run_entry(entry, path.with_suffix(""), options.patience)
+            log(f"{entry.name}: {json.dumps(row)}")
+        if with_curve and row["loss"] and "curve" not in row:
+            row["curve"] = [*(measure_loss(path.with_suffix(""), each) for each in range(1, SNAPSHOTS)), row["loss"]]
+        path.write_text(json.dumps(row))
+        return row
+
+    entries = list_entries(options)
+    losses = {entry.name: get_row(entry)["loss"] or math.inf for entry in entries}
+    rows = []
+    for network in ("none", *options.networks):
+        ranked = sorted((each for each in entries if each.network == network), key=lambda each: losses[each.name])
+        best = {entry.method: next(each for each in ranked if each.method == entry.method) for entry in ranked}
+        rows += [get_row(each, with_curve=each is best[each.method]) for each in ranked]
+        for entry in list(best.values())[:FINALISTS]:
+            rows += [get_row(replace(entry, seed=seed)) for seed in range(1, options.seeds)]
     rows.sort(key=lambda row: (["none", *NETWORKS].index(row["network"]), list(CANDIDATES).index(row["method"])))
     title = (
-        f"nanoGPT's recipe for CPUs; {options.peers} peers train for {options.seconds:g} s, "
-        f"with steps of {options.step_seconds:g} s"
+        f"nanoGPT's model; {options.peers} peers have time for {options.steps:,} steps of {options.step_seconds:g} s"
     )
     failures = [
         f"{row['method']} on the {row['network']} network, {row['description']}: {row['error']}"
@@ -413,10 +465,11 @@ if __name__ == "__main__":
     add = parser.add_argument
     add("--methods", nargs="+", choices=CANDIDATES, default=list(CANDIDATES), help="(default: all)")
     add("--networks", nargs="+", choices=NETWORKS, default=list(NETWORKS), help="(default: all)")
-    add("--candidates", type=int, choices=(1, 2), default=2, help="settings per rival and network (default: 2)")
+    add("--candidates", type=int, choices=(1, 2, 3), default=3, help="settings per method and network (default: 3)")
+    add("--seeds", type=int, default=3, help="seeds of the two best methods on each network (default: %(default)s)")
     add("--peers", type=int, default=4, help="(default: %(default)s)")
-    add("--seconds", type=float, default=200.0, help="duration of training (default: %(default)s)")
-    add("--step-seconds", type=float, default=0.4, help="duration of a padded step (default: %(default)s)")
+    add("--steps", type=int, default=2400, help="steps of a peer that never waits (default: %(default)s)")
+    add("--step-seconds", type=float, default=0.1, help="duration of a padded step (default: %(default)s)")
     add("--timeout", type=float, default=5.0, help="rivals' failure timeout on the faulty network (default: 5 s)")
     add("--patience", type=float, default=150.0, help="time limit for starting, and for finishing (default: 150 s)")
     add("--retry", action="store_true", help="repeat the runs in --keep that have failed")

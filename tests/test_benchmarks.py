@@ -141,12 +141,13 @@ def test_corrupted_input_is_refused_or_accepted() -> None:
 def test_a_contestant_of_the_race_learns_despite_a_crash(method: str) -> None:
     if missing := missing_requirement():
         pytest.skip(missing)
-    options = ["--methods", method, "--networks", "faulty", "--candidates", "1", "--seconds", "20", "--json"]
-    command = [sys.executable, str(ROOT / "benchmarks" / "race.py"), *options]
+    options = ["--methods", method, "--networks", "faulty", "--candidates", "1", "--seeds", "1", "--steps", "200"]
+    command = [sys.executable, str(ROOT / "benchmarks" / "race.py"), *options, "--json"]
     ended = subprocess.run(command, cwd="/", capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     (row,) = json.loads(ended.stdout)["rows"]
     assert row["loss"] < math.log(65) - 0.5  # An untrained model guesses among 65 characters.
+    assert row["curve"][0] > row["curve"][-1] == row["loss"]
 
 
 @pytest.mark.serial
