@@ -308,7 +308,7 @@ def long_run_chart(swarm: Result, *alone: Result) -> Chart:
     best = [min(each["rows"], key=lambda row: row["loss"]) for each in alone]
     curves = {row["run"]: row["curves"] for row in (*swarm["rows"], *best) if "curves" in row}
     title = "Validation loss during the long run"
-    return Chart(loss_curves(title, swarm["title"], curves), f"{title}, for each home and for one machine")
+    return Chart(loss_curves(title, swarm["title"], curves), title)
 
 
 def long_run_sample(swarm: Result) -> str:
