@@ -27,8 +27,8 @@ main()
 """
 
 STUBBORN = """
-from peer.statesync import sync
-sync.find_candidates = lambda view: []
+from unittest.mock import patch
+patch("peer.statesync.sync.find_challengers", lambda view: []).start()
 from peer.cli.main import main
 main()
 """
