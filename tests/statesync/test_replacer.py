@@ -37,10 +37,11 @@ AHEAD = Challenger(GROUP, Cause.MORE_WORK)
 
 def trained_replica(value: float, steps: int, init_hash: str = "a") -> Replica:
     weight = torch.nn.Parameter(torch.full((3,), value))
-    replica = Replica(
-        RUN, State({"w": weight}, {}, init_hash=init_hash), torch.optim.Adam([weight]), peer_id=str(value)
-    )
+    state = State({"w": weight}, {}, init_hash=init_hash)
+    clock = Mock(return_value=0.0)  # A checkpoint has the work weight, which depends on the time of the steps.
+    replica = Replica(RUN, state, torch.optim.Adam([weight]), now=clock, peer_id=str(value))
     for _ in range(steps):
+        clock.return_value += 1.0
         weight.grad = torch.full((3,), value)
         replica.step()
     return replica
