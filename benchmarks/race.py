@@ -92,7 +92,7 @@ CANDIDATES: dict[str, dict[str, list[Row]]] = {
         "faulty": [diloco(0.002, 32, 2, 12, 0.6), diloco(0.003, 32, 2, 12, 0.4), diloco(0.002, 32, 2, 12, 0.4)],
     },
     "hivemind": {
-        "fast": [{"lr": lr, "steps": 24, "bits": 16} for lr in (0.004, 0.003, 0.006)],
+        "fast": [{"lr": lr, "steps": 16, "bits": 16} for lr in (0.004, 0.003, 0.006)],
         "slow": [{"lr": lr, "steps": 24, "bits": 8, "part_kb": 64} for lr in (0.004, 0.003, 0.006)],
         "faulty": [{"lr": lr, "steps": 24, "bits": 8, "part_kb": 64} for lr in (0.003, 0.002, 0.004)],
     },
@@ -468,9 +468,9 @@ if __name__ == "__main__":
     add("--candidates", type=int, choices=(1, 2, 3), default=3, help="settings per method and network (default: 3)")
     add("--seeds", type=int, default=3, help="seeds of the two best methods on each network (default: %(default)s)")
     add("--peers", type=int, default=4, help="(default: %(default)s)")
-    add("--steps", type=int, default=2400, help="steps of a peer that never waits (default: %(default)s)")
-    add("--step-seconds", type=float, default=0.1, help="duration of a padded step (default: %(default)s)")
-    add("--timeout", type=float, default=5.0, help="rivals' failure timeout on the faulty network (default: 5 s)")
+    add("--steps", type=int, default=2100, help="steps of a peer that never waits (default: %(default)s)")
+    add("--step-seconds", type=float, default=0.22, help="duration of a padded step (default: %(default)s)")
+    add("--timeout", type=float, default=10.0, help="rivals' failure timeout on the faulty network (default: 10 s)")
     add("--patience", type=float, default=150.0, help="time limit for starting, and for finishing (default: 150 s)")
     add("--retry", action="store_true", help="repeat the runs in --keep that have failed")
     run_benchmark(parser, measure)
