@@ -34,6 +34,7 @@ import torch
 from benchmarks.contestants import BATCH, CONTESTANTS, Contestant, Job
 from benchmarks.harness import BenchmarkError, Report, ResourceMeter, log, run_benchmark
 from examples import nanogpt
+from peer.system.cpu import keep_freed_memory
 from tests.wan import Line, Lines, Wan
 from tests.wan.host import DEVICE
 from tests.wan.network_namespace import NetworkNamespace
@@ -417,6 +418,7 @@ def preload(methods: Sequence[str]) -> None:
             raise BenchmarkError(f"{error}; to install it, see race.py in benchmarks/README.md") from error
     nanogpt.create_adamw(nanogpt.GPT(), nanogpt.LR)  # The first optimizer imports much of torch.
     gc.freeze()
+    keep_freed_memory()  # Saves all methods a tenth of their CPU time.
 
 
 def measure(options: Namespace, folder: Path) -> Report:
