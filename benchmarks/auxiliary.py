@@ -7,15 +7,12 @@ fast as it can, but only pretends to train. The CPU time is that of the whole pr
 
 from __future__ import annotations
 
-import json
-import os
 import subprocess
 import sys
 import time
 from argparse import ArgumentParser, Namespace
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 from unittest.mock import patch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
@@ -25,7 +22,7 @@ import torch
 from torch import nn
 
 import peer
-from benchmarks.harness import PEER, ROOT, BenchmarkError, Report, appoint_auxiliary, check_out, log, run_benchmark
+from benchmarks.harness import PEER, ROOT, BenchmarkError, Report, appoint_auxiliary, log, measure_commit, run_benchmark
 from peer.averaging.matchmaker import LIMITED_SHARE
 from peer.averaging.pacing import UPLOAD_SHARE
 from peer.averaging.slices import MAX_SLICES
@@ -63,7 +60,9 @@ def main() -> None:
 
 def measure(options: Namespace, folder: Path) -> Report:
     """Return one row for each version."""
-    baseline = [_measure_baseline(options, folder)] if options.baseline else []
+    # The baseline's server needs a member of the same version.
+    arguments = ("--model", options.model, "--sweeps", options.sweeps)
+    baseline = measure_commit(options.baseline, folder, "auxiliary.py", *arguments) if options.baseline else []
     preset = Manifest.preset(options.model)
     shapes = [each.shape for each in causal_lm.trained_parameters(causal_lm.build_on_meta(preset.config)).values()]
     model = nn.ParameterList(0.02 * torch.randn(shape) for shape in shapes)
@@ -88,25 +87,6 @@ def measure(options: Namespace, folder: Path) -> Report:
     row |= {"version": "current", "ratio": row["throughput"] / baseline[0]["throughput"] if baseline else None}
     title = f"an auxiliary peer; a member uploads {sent_bits / weights:.2f} bits per weight"
     return Report(title, COLUMNS, [*baseline, row])
-
-
-def _measure_baseline(options: Namespace, folder: Path) -> dict[str, Any]:
-    """Run the baseline's own copy of this benchmark, since its server needs a member of the same version."""
-    tree = check_out(options.baseline, folder.resolve() / "baseline")
-    command = [
-        sys.executable,
-        "benchmarks/auxiliary.py",
-        "--json",
-        "--model",
-        options.model,
-        "--sweeps",
-        options.sweeps,
-    ]
-    env = os.environ | {"PYTHONPATH": str(tree)}
-    ended = subprocess.run(list(map(str, command)), cwd=tree, env=env, stdout=subprocess.PIPE)
-    if ended.returncode:
-        raise BenchmarkError(f"the benchmark of {options.baseline} has failed")
-    return dict(json.loads(ended.stdout)["rows"][-1], version=options.baseline)
 
 
 def _exchange(

@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a sc
 import torch
 from torch import Tensor, nn
 
-from benchmarks.harness import Report, ResourceMeter, log, run_benchmark
+from benchmarks.harness import Report, ResourceMeter, log, measure_commit, run_benchmark
 from peer.averaging.delta import Delta, ExchangeLayout, SlicedModel
 from peer.averaging.negotiation import EXCHANGE_ID_BYTES
 from peer.averaging.protocol import ExchangeProtocol
@@ -57,6 +57,7 @@ LENGTH = 64
 EXCHANGES_PER_STEP = 2
 GRPC_PREFIX_BYTES = 5
 HOME_BITS_PER_TOKEN = 130
+TOTAL = "all stages"
 
 SUMMARY = Summary(
     round=500, dataset="0" * 16, loss=3.0, loss_round=499, tokens=10**9, init_hash="0" * 16, work_weight=5e4
@@ -71,6 +72,7 @@ COLUMNS = {
     "yield": ("yield", ".3f"),
     "CPU s": ("cpu_s", ".1f"),
     "vs copy": ("copies", ".0f"),
+    "vs baseline": ("ratio", ".2f"),
     "peak MB": ("peak_mb", ".0f"),
     "of training time": ("share", ".3%"),
 }
@@ -81,6 +83,7 @@ def main() -> None:
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--steps", type=int, default=32, help="inner steps of each replica (default: %(default)s)")
     parser.add_argument("--model", default="gpt-125m", help="the model that is timed (default: %(default)s)")
+    parser.add_argument("--baseline", metavar="COMMIT", help="also time the codec of this commit, and compare")
     run_benchmark(parser, measure)
 
 
@@ -99,7 +102,13 @@ def measure(options: Namespace, folder: Path) -> Report:
     rows.append({"case": f"LoRA, rank {LORA_RANK}", **measure_yield(adapted, "adamw", options.steps)})
     failures = [f"{row['case']}: the yield is below {MIN_YIELD}" for row in rows if not row["yield"] >= MIN_YIELD]
     title = f"Two replicas that train for {options.steps} steps, and one sweep of {options.model}"
-    return Report(title, COLUMNS, [*rows, *measure_cost(shapes), measure_scoring(options.model)], failures=failures)
+    costs = measure_cost(shapes)
+    if options.baseline:
+        old = measure_commit(options.baseline, folder, "exchange.py", "--steps", 4, "--model", options.model)
+        old_s = {row["case"]: row["cpu_s"] for row in old if "copies" in row}
+        old_s[TOTAL] = old_s.get(TOTAL) or sum(old_s.values())
+        costs = [row | {"ratio": row["cpu_s"] / old_s[row["case"]]} for row in costs]
+    return Report(title, COLUMNS, [*rows, *costs, measure_scoring(options.model)], failures=failures)
 
 
 def measure_yield(model: nn.Module, optimizer: Any, steps: int) -> dict[str, Any]:
@@ -149,8 +158,9 @@ def measure_cost(shapes: dict[str, tuple[int, ...]]) -> list[dict[str, Any]]:
     for first in (0, 1):
         exchange(sliced.layout(range(first, sliced.count, 2)), [a, b], bytes([first]), MAX_FRAME_BYTES, seconds)
     peak_mb = meter.read()[1] / 1e6
+    seconds[TOTAL] = sum(seconds.values())
     rows = [{"case": stage, "cpu_s": cpu_s, "copies": cpu_s / copy_s} for stage, cpu_s in seconds.items()]
-    return [*rows, {"case": "both peers", "parameters": sum(sliced.sizes.values()), "peak_mb": peak_mb}]
+    return [*rows[:-1], rows[-1] | {"parameters": sum(sliced.sizes.values()), "peak_mb": peak_mb}]
 
 
 def measure_scoring(name: str) -> dict[str, Any]:

@@ -130,6 +130,16 @@ def check_out(commit: str, folder: Path) -> Path:
     return folder
 
 
+def measure_commit(commit: str, folder: Path, script: str, *arguments: object) -> list[dict[str, Any]]:
+    """Run a commit's own copy of a benchmark, and return its rows, with the commit as their "version"."""
+    tree = check_out(commit, folder.resolve() / "baseline")
+    command = [sys.executable, f"benchmarks/{script}", "--json", *map(str, arguments)]
+    ended = subprocess.run(command, cwd=tree, env=os.environ | {"PYTHONPATH": str(tree)}, stdout=subprocess.PIPE)
+    if ended.returncode:
+        raise BenchmarkError(f"the benchmark of {commit} has failed")
+    return [dict(row, version=commit) for row in json.loads(ended.stdout)["rows"]]
+
+
 def describe_machine() -> dict[str, Any]:
     """Return the machine properties that affect the results."""
     return {
