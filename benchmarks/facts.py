@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import itertools
 import json
-import random
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -90,16 +88,6 @@ def facts_in_english() -> list[list[Fact]]:
     """Return the facts of four friends, each of whom knows one topic and six people."""
     names = iter(NAMES)
     return [[Fact(topic, next(names), value) for value in topic.values] for topic in TOPICS]
-
-
-def chats_of_made_up_words(draw: random.Random, facts: int, wordings: int) -> list[Chat]:
-    """Return short conversations for a tiny model, in which each made-up name is answered by a made-up word."""
-
-    def word() -> str:
-        return "".join(draw.choice(letters) for letters in ("bdfgklmnprstvz", "aeiou") * 3)
-
-    pairs = [(word(), word()) for _ in range(facts)]
-    return [turns(f"{number} {name}?", value) for number, (name, value) in itertools.product(range(wordings), pairs)]
 
 
 def write_chats(path: Path, chats: Iterable[Chat]) -> Path:

@@ -218,7 +218,7 @@ def _merge_seeds(comparison: Result, repeats: Sequence[Result]) -> Result:
 def _swarm_rows(comparison: Result) -> list[dict[str, Any]]:
     """Return peerloom's runs, with each method's speed-up under its name. Runs are labeled "SWARM, METHOD"."""
     swarms: dict[str, dict[str, Any]] = defaultdict(dict)
-    for row in _runs_with_speedups(comparison, comparison):
+    for row in _runs_with_speedups(comparison):
         swarm, _, method = row["label"].partition(", ")
         swarms[swarm][method] = row["speedup"]
         if method == "peerloom":
@@ -226,12 +226,12 @@ def _swarm_rows(comparison: Result) -> list[dict[str, Any]]:
     return sorted((each for each in swarms.values() if "swarm" in each), key=lambda row: (row["peers"], row["swarm"]))
 
 
-def _runs_with_speedups(comparison: Result, reference: Result) -> list[dict[str, Any]]:
-    """Return the runs with their speed-ups over those of `reference` that are labeled "alone", which are left out.
+def _runs_with_speedups(comparison: Result) -> list[dict[str, Any]]:
+    """Return the runs with their speed-ups over those that are labeled "alone", which are left out.
 
     A run whose loss is below that of every baseline gets the speed-up of the best one, which is a lower bound.
     """
-    baselines = _baselines(reference)
+    baselines = _baselines(comparison)
     lowest = min(loss for _, loss in baselines)
     return [
         row | {"speedup": interpolate_speedup(row["seconds_simulated"], max(row["heldout_average"], lowest), baselines)}
@@ -251,17 +251,6 @@ def ablations(reference: Result, report: Result) -> str:
     baselines = _baselines(reference)
     rows = [row | {"speedup": interpolate_speedup(row["seconds"], row["loss"], baselines)} for row in report["rows"]]
     return markdown({**report["columns"], "speed-up": ("speedup", ".2f")}, rows)
-
-
-def shifts(reference: Result, comparison: Result) -> str:
-    """Return the runs of shifts.toml, relative to the single machine of speedup.toml."""
-    columns = {
-        "run": ("label", ""),
-        "tokens": ("tokens", ",.0f"),
-        "validation loss": ("heldout_average", ".3f"),
-        "speed-up": ("speedup", ".2f"),
-    }
-    return markdown(columns, _runs_with_speedups(comparison, reference))
 
 
 def race(report: Result) -> str:
@@ -426,7 +415,6 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "projection": projection,
     "speedups": speedups,
     "ablations": ablations,
-    "shifts": shifts,
     "speedup_chart": speedup_chart,
     "race": race,
     "race_chart": race_chart,

@@ -51,9 +51,7 @@ def test_two_variants_run_in_alternating_order() -> None:
     assert pairs == [(2.0, 1.0)] * 3
 
 
-@pytest.mark.parametrize(
-    "name", ["speedup", "grids/home_swarm", "grids/nodes", "grids/projection", "grids/published", "grids/shifts"]
-)
+@pytest.mark.parametrize("name", ["speedup", "grids/home_swarm", "grids/nodes", "grids/projection", "grids/published"])
 def test_the_simulator_accepts_the_experiments(name: str) -> None:
     grid = Grid.load(ROOT / "benchmarks" / f"{name}.toml")
     for experiment in grid.experiments:
