@@ -85,7 +85,7 @@ def diloco(lr: float, steps: int, fragments: int, delay: int, momentum: float) -
 
 
 CANDIDATES: dict[str, dict[str, list[Row]]] = {
-    ALONE: {"none": [{"lr": lr} for lr in (0.002, 0.001, 0.003)]},
+    ALONE: {"none": [{"lr": lr} for lr in (0.002, 0.001, 0.004)]},
     "peerloom": {name: [{"lr": lr} for lr in (0.002, 0.001, 0.003)] for name in NETWORKS},
     "diloco": {
         "fast": [diloco(0.003, 8, 1, 0, 0.5), diloco(0.002, 8, 1, 0, 0.7), diloco(0.004, 4, 1, 0, 0.3)],
@@ -93,7 +93,7 @@ CANDIDATES: dict[str, dict[str, list[Row]]] = {
         "faulty": [diloco(0.002, 32, 2, 12, 0.6), diloco(0.003, 32, 2, 12, 0.4), diloco(0.002, 32, 2, 12, 0.4)],
     },
     "hivemind": {
-        "fast": [{"lr": lr, "steps": 16, "bits": 16} for lr in (0.004, 0.003, 0.006)],
+        "fast": [{"lr": lr, "steps": 24, "bits": 16} for lr in (0.004, 0.003, 0.006)],
         "slow": [{"lr": lr, "steps": 24, "bits": 8, "part_kb": 64} for lr in (0.004, 0.003, 0.006)],
         "faulty": [{"lr": lr, "steps": 24, "bits": 8, "part_kb": 64} for lr in (0.003, 0.002, 0.004)],
     },
@@ -471,8 +471,8 @@ if __name__ == "__main__":
     add("--seeds", type=int, default=3, help="seeds of the two best methods on each network (default: %(default)s)")
     add("--peers", type=int, default=4, help="(default: %(default)s)")
     add("--steps", type=int, default=2100, help="steps of a peer that never waits (default: %(default)s)")
-    add("--step-seconds", type=float, default=0.22, help="duration of a padded step (default: %(default)s)")
-    add("--timeout", type=float, default=10.0, help="rivals' failure timeout on the faulty network (default: 10 s)")
+    add("--step-seconds", type=float, default=0.12, help="duration of a padded step (default: %(default)s)")
+    add("--timeout", type=float, default=5.0, help="rivals' failure timeout on the faulty network (default: 5 s)")
     add("--patience", type=float, default=150.0, help="time limit for starting, and for finishing (default: 150 s)")
     add("--retry", action="store_true", help="repeat the runs in --keep that have failed")
     run_benchmark(parser, measure)
