@@ -294,7 +294,7 @@ class Hivemind(Contestant):
             averager_opts={
                 "request_timeout": 0.6 * matchmaking_s,
                 "target_group_size": job.peers,
-                "part_size_bytes": 1024 * job.setting.get("part_kb", 512),
+                "part_size_bytes": 1024 * job.setting["part_kb"],
             },
             tracker_opts={"default_refresh_period": 1.0, "max_refresh_period": 2.0, "metadata_expiration": 10.0},
             verbose=True,

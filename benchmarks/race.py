@@ -84,26 +84,36 @@ def diloco(lr: float, steps: int, fragments: int, delay: int, momentum: float) -
     return {"lr": lr, "steps": steps, "fragments": fragments, "delay": delay, "outer_lr": 1.0, "momentum": momentum}
 
 
+def hivemind(lr: float, bits: int, steps: int = 24, part_kb: int = 64) -> Row:
+    """Return a setting of hivemind."""
+    return {"lr": lr, "steps": steps, "bits": bits, "part_kb": part_kb}
+
+
+def power_sgd(lr: float, batches: int, rank: int) -> Row:
+    """Return a setting of DDP with PowerSGD."""
+    return {"lr": lr, "batches": batches, "rank": rank}
+
+
 CANDIDATES: dict[str, dict[str, list[Row]]] = {
     ALONE: {"none": [{"lr": lr} for lr in (0.002, 0.001, 0.004)]},
-    "peerloom": {name: [{"lr": lr} for lr in (0.002, 0.001, 0.003)] for name in NETWORKS},
+    "peerloom": {name: [{"lr": lr} for lr in (0.002, 0.003, 0.004)] for name in NETWORKS},
     "diloco": {
         "fast": [diloco(0.003, 8, 1, 0, 0.5), diloco(0.002, 8, 1, 0, 0.7), diloco(0.004, 4, 1, 0, 0.3)],
-        "slow": [diloco(0.002, 32, 4, 7, 0.6), diloco(0.003, 32, 4, 7, 0.6), diloco(0.002, 32, 4, 7, 0.8)],
-        "faulty": [diloco(0.002, 32, 2, 12, 0.6), diloco(0.003, 32, 2, 12, 0.4), diloco(0.002, 32, 2, 12, 0.4)],
+        "slow": [diloco(0.002, 32, 4, 7, 0.6), diloco(0.002, 32, 4, 7, 0.8), diloco(0.003, 32, 4, 7, 0.8)],
+        "faulty": [diloco(0.003, 32, 2, 12, 0.8), diloco(0.003, 32, 2, 12, 0.6), diloco(0.002, 32, 2, 12, 0.7)],
     },
     "hivemind": {
-        "fast": [{"lr": lr, "steps": 24, "bits": 16} for lr in (0.004, 0.003, 0.006)],
-        "slow": [{"lr": lr, "steps": 24, "bits": 8, "part_kb": 64} for lr in (0.004, 0.003, 0.006)],
-        "faulty": [{"lr": lr, "steps": 24, "bits": 8, "part_kb": 64} for lr in (0.003, 0.002, 0.004)],
+        "fast": [hivemind(lr, 16, part_kb=512) for lr in (0.003, 0.002, 0.004)],
+        "slow": [hivemind(0.004, 8), hivemind(0.002, 8), hivemind(0.002, 16)],
+        "faulty": [hivemind(0.002, 16), hivemind(0.003, 16), hivemind(0.002, 8)],
     },
     "ddp": {
         "fast": [{"lr": lr, "batches": 1} for lr in (0.004, 0.003, 0.006)],
-        "slow": [{"lr": 0.003, "batches": rank, "rank": rank} for rank in (1, 2, 4)],
-        "faulty": [{"lr": 0.003, "batches": rank, "rank": rank} for rank in (1, 2, 4)],
+        "slow": [power_sgd(0.003, 1, 1), power_sgd(0.003, 2, 4), power_sgd(0.005, 2, 4)],
+        "faulty": [power_sgd(0.003, 2, 4), power_sgd(0.003, 1, 4), power_sgd(0.003, 4, 8)],
     },
 }
-"""Method → network → settings, the most promising first."""
+"""Method → network → settings. Later settings were chosen with the results of the earlier ones in view."""
 
 COLUMNS = {
     "network": ("network", ""),
