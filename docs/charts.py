@@ -14,16 +14,13 @@ BARS_WIDTH = 470
 BAR_HEIGHT = 16
 GROUP_HEIGHT = 4 * BAR_HEIGHT + 18
 HEADER_HEIGHT = 84
-DOTS_LEFT = 310
-DOTS_WIDTH = 380
-DOT_ROW_HEIGHT = 21
-DOT_GAP = 16
-CURVES_LEFT, CURVES_WIDTH, CURVES_HEIGHT = 70, 660, 300
+CURVES_LEFT, CURVES_WIDTH, CURVES_HEIGHT = 60, 670, 300
+PANEL_GAP = 24
+TICKS_MINUTES = (1, 2, 5, 10, 30, 60)
 CENTERED = 'text-anchor="middle"'
 DASHED = 'stroke-dasharray="4 3"'
 
 INK, FAINT_INK, LIMIT_COLOR = "#1c2030", "#5b6275", "#e9ebf0"
-BAND_COLOR, GUIDE_COLOR = "#f5f6f9", "#d3d7e0"
 METHODS = {
     "peerloom": "#0b7f62",
     "DiLoCo": "#8c4a08",
@@ -32,10 +29,14 @@ METHODS = {
 }
 """The names and colors of a group's bars."""
 
-CURVE_COLORS = ("#0b7f62", "#2b6cb0", "#8e44ad", "#4fb3bf", "#d9730d", "#8c4a08")
+CURVE_COLORS = ("#0b7f62", "#d9730d", "#8e44ad", "#2b6cb0")
+BASELINE_COLORS = (INK, "#9aa1b2")
 
 Curve = Sequence[Sequence[float]]
 """Pairs of a time in minutes and a loss."""
+
+Runs = Mapping[str, Sequence[Curve]]
+"""The curves of each run, by its name. A run has several if it was interrupted."""
 
 
 class Speedups(NamedTuple):
@@ -109,85 +110,48 @@ def group(swarm: Speedups, top: float, scale: float) -> Iterator[str]:
             yield text(BARS_LEFT + scale * value + 5, y + BAR_HEIGHT / 2, f"{value:.1f}", style=style)
 
 
-def loss_dots(title: str, subtitle: str, groups: Mapping[str, Mapping[str, float | None]], alone: float | None) -> str:
-    """Return a dot for each method's loss, grouped by network, and a line for that of one machine.
+def loss_curves(title: str, subtitle: str, panels: Mapping[str, Runs], baselines: Runs, max_ratio: float) -> str:
+    """Return the loss over time, in panels with a heading each and with the same axes.
 
-    Dots take the place of bars because the axis does not start at zero. A method without a loss has failed.
+    Args:
+        baselines: Runs that every panel has as dashed lines.
+        max_ratio: The axis ends at this multiple of the lowest loss, so that the ends of the curves can be told apart.
     """
-    losses = [loss for each in groups.values() for loss in (*each.values(), alone) if loss is not None]
-    ticks = range(math.floor(10 * min(losses) - 0.2), math.ceil(10 * max(losses) + 0.2) + 1)
-
-    def to_x(loss: float) -> float:
-        return DOTS_LEFT + DOTS_WIDTH * (10 * loss - ticks[0]) / (len(ticks) - 1)
-
-    bottom = HEADER_HEIGHT + sum(DOT_ROW_HEIGHT * len(each) + DOT_GAP for each in groups.values()) - DOT_GAP
-    height = bottom + 52
-    lines = [
-        *card(title, subtitle, height),
-        text(DOTS_LEFT + DOTS_WIDTH / 2, bottom + 34, "validation loss (lower is better)", FAINT_INK, CENTERED),
+    points = [
+        point for runs in (*panels.values(), baselines) for run in runs.values() for each in run for point in each
     ]
-    labeled = [tick / 10 for tick in ticks[:: 1 + len(ticks) // 12]]
-    lines += [text(to_x(loss), bottom + 14, f"{loss:.1f}", FAINT_INK, CENTERED) for loss in labeled]
-    dots: list[str] = []
-    top = HEADER_HEIGHT
-    for label, methods in groups.items():
-        lines.append(rectangle(MARGIN, top - 4, WIDTH - 2 * MARGIN, DOT_ROW_HEIGHT * len(methods) + 8, BAND_COLOR))
-        name, *details = label.splitlines()
-        lines.append(text(MARGIN + 10, top + DOT_ROW_HEIGHT / 2, name, style='font-size="14" font-weight="bold"'))
-        for number, detail in enumerate(details, 1):
-            lines.append(text(MARGIN + 10, top + DOT_ROW_HEIGHT / 2 + 18 * number, detail, FAINT_INK))
-        best = min((loss for loss in methods.values() if loss is not None), default=None)
-        for method, loss in methods.items():
-            y = top + DOT_ROW_HEIGHT / 2
-            color = METHODS.get(method, FAINT_INK)
-            lines.append(text(DOTS_LEFT - 12, y, method, METHODS.get(method, INK), 'text-anchor="end"'))
-            if loss is None:
-                dots.append(text(DOTS_LEFT, y, "failed", FAINT_INK))
-            else:
-                x = to_x(loss)
-                # A label keeps clear of the line of one machine.
-                is_left = alone is not None and 0 < to_x(alone) - x < 52 and x > DOTS_LEFT + 44
-                style = 'text-anchor="end" ' * is_left + 'font-weight="bold"' * (loss == best)
-                lines.append(rectangle(DOTS_LEFT, y - 0.5, x - DOTS_LEFT - 54 * is_left, 1, GUIDE_COLOR))
-                dots.append(f'<circle cx="{x:.1f}" cy="{y:.1f}" r="6" fill="{color}"/>')
-                dots.append(text(x + (-10 if is_left else 10), y, f"{loss:.3f}", style=style))
-            top += DOT_ROW_HEIGHT
-        top += DOT_GAP
-    if alone is not None:
-        lines.append(f'<path d="M{to_x(alone):.1f} {HEADER_HEIGHT - 6}V{bottom + 4}" stroke="{INK}" {DASHED}/>')
-        lines.append(text(to_x(alone), HEADER_HEIGHT - 15, f"one machine: {alone:.3f}", style=CENTERED))
-    return "\n".join([*lines, *dots, "</svg>\n"])
-
-
-def loss_curves(title: str, subtitle: str, runs: Mapping[str, Sequence[Curve]]) -> str:
-    """Return the loss over time. A run has several curves if it was interrupted.
-
-    The axis ends at 1.5 times the lowest loss, so that the ends of the curves can be told apart.
-    """
-    points = [point for curves in runs.values() for curve in curves for point in curve]
     lowest, end = min(loss for _, loss in points), max(minutes for minutes, _ in points)
-    ticks = [tenths / 10 for tenths in range(math.floor(10 * lowest), math.ceil(15 * lowest) + 1)]
-    top = HEADER_HEIGHT + 30
+    losses = [tenths / 10 for tenths in range(math.floor(10 * lowest), math.ceil(10 * max_ratio * lowest) + 1)]
+    width = (CURVES_WIDTH + PANEL_GAP) / len(panels) - PANEL_GAP
+    tick = next(each for each in TICKS_MINUTES if width * each / end >= 50)
+    top = HEADER_HEIGHT + 40
     bottom = top + CURVES_HEIGHT
 
-    def to_x(minutes: float) -> float:
-        return CURVES_LEFT + CURVES_WIDTH * minutes / end
-
     def to_y(loss: float) -> float:
-        return bottom - CURVES_HEIGHT * (loss - ticks[0]) / (ticks[-1] - ticks[0])
+        return bottom - CURVES_HEIGHT * (loss - losses[0]) / (losses[-1] - losses[0])
 
-    colors = dict(zip(runs, CURVE_COLORS, strict=False))
+    names = dict.fromkeys(name for runs in panels.values() for name in runs)
+    colors = dict(zip(names, CURVE_COLORS, strict=False)) | dict(zip(baselines, BASELINE_COLORS, strict=False))
     lines = [*card(title, subtitle, bottom + 52), *legend(colors)]
-    for loss in ticks:
-        lines.append(rectangle(CURVES_LEFT, to_y(loss) - 0.5, CURVES_WIDTH, 1, LIMIT_COLOR))
-        lines.append(text(CURVES_LEFT - 10, to_y(loss), f"{loss:.1f}", FAINT_INK, 'text-anchor="end"'))
-    lines += [text(to_x(each), bottom + 14, str(each), FAINT_INK, CENTERED) for each in range(0, int(end) + 1, 30)]
-    lines.append(text(to_x(end / 2), bottom + 34, "minutes", FAINT_INK, CENTERED))
-    for name, curves in runs.items():
-        for curve in curves:
-            shown = " ".join(f"{to_x(minutes):.1f},{to_y(loss):.1f}" for minutes, loss in curve if loss <= ticks[-1])
-            lines.append(f'<polyline points="{shown}" fill="none" stroke="{colors[name]}" stroke-width="2"/>')
+    lines += [text(CURVES_LEFT - 10, to_y(loss), f"{loss:.1f}", FAINT_INK, 'text-anchor="end"') for loss in losses]
+    lines.append(text(CURVES_LEFT + CURVES_WIDTH / 2, bottom + 34, "minutes", FAINT_INK, CENTERED))
+    for number, (heading, runs) in enumerate(panels.items()):
+        left = CURVES_LEFT + number * (width + PANEL_GAP)
+        lines.append(text(left + width / 2, top - 16, heading, style=f'font-weight="bold" {CENTERED}'))
+        lines += [rectangle(left, to_y(loss) - 0.5, width, 1, LIMIT_COLOR) for loss in losses]
+        for minutes in range(0, int(end) + 1, tick):
+            lines.append(text(left + width * minutes / end, bottom + 14, str(minutes), FAINT_INK, CENTERED))
+        for name, curves in reversed({**runs, **baselines}.items()):  # The first run is drawn on top.
+            for curve in curves:
+                shown = [(left + width * minutes / end, to_y(loss)) for minutes, loss in curve if loss <= losses[-1]]
+                lines.append(polyline(shown, colors[name], DASHED if name in baselines else ""))
     return "\n".join([*lines, "</svg>\n"])
+
+
+def polyline(points: Sequence[tuple[float, float]], color: str, style: str) -> str:
+    """Return a line through the points."""
+    path = " ".join(f"{x:.1f},{y:.1f}" for x, y in points)
+    return f'<polyline points="{path}" fill="none" stroke="{color}" stroke-width="2" {style}/>'
 
 
 def rectangle(x: float, y: float, width: float, height: float, color: str) -> str:

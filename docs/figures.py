@@ -22,7 +22,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from docs.charts import Speedups, loss_curves, loss_dots, speedup_bars
+from docs.charts import Curve, Speedups, loss_curves, speedup_bars
 from peer.simulation.results import interpolate_speedup
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -253,37 +253,55 @@ def ablations(reference: Result, report: Result) -> str:
     return markdown({**report["columns"], "speed-up": ("speedup", ".2f")}, rows)
 
 
-def race(report: Result) -> str:
-    """Return the best setting of each method on each network of race.py."""
+def race(*reports: Result) -> str:
+    """Return the best setting of each method on each network of race.py, with the losses of all its seeds."""
+    columns = {
+        "network": ("network", ""),
+        "method": ("method", ""),
+        "validation loss": ("mean", ".3f"),
+        "by seed": ("losses", ".3f"),
+        "batches": ("batches", ",.0f"),
+        "blocked": ("blocked_share", ".0%"),
+        "MB sent per peer": ("sent_mb", ",.0f"),
+    }
     rows = [
-        row | {"method": RACE_METHODS[row["method"]], "network": RACE_NETWORKS.get(row["network"], "")}
-        for row in _best_of_race(report)
+        row
+        | {"method": RACE_METHODS[row["method"]], "network": RACE_NETWORKS.get(row["network"])}
+        | {"losses": row["losses"] if len(row["losses"]) > 1 else None}
+        for row in _best_of_race(reports)
     ]
-    return table({**report, "rows": rows, "columns": {**report["columns"], "settings tried": ("tried", "")}})
+    return paragraphs(wrap(f"{reports[0]['title']}:"), markdown(columns, rows), *map(remarks, reports))
 
 
-def race_chart(report: Result) -> Chart:
-    """Return the losses of `race` as dots."""
-    alone = None
-    groups: dict[str, dict[str, float | None]] = defaultdict(dict)
-    for row in _best_of_race(report):
-        if row["method"] == "alone":
-            alone = row["loss"]
-            continue
-        upload = f"{float(format(row['upload_mbit'], '.2g')):,g} Mbit/s upload"
-        label = f"{RACE_NETWORKS[row['network']]}\n{upload}\n{row['round_trip_ms']:g} ms round trip"
-        groups[label][RACE_METHODS[row["method"]]] = row["loss"]
-    last = report["rows"][-1]
-    title = f"Validation loss after {last['seconds']:g} seconds on {last['peers']} peers"
+def race_chart(*reports: Result) -> Chart:
+    """Return the loss over time of the rows of `race`, with the first seed."""
+    panels: dict[str, dict[str, list[Curve]]] = defaultdict(dict)
+    for row in _best_of_race(reports):
+        losses = row.get("curve", [])
+        curve = [(row["seconds"] / 60 * number / len(losses), loss) for number, loss in enumerate(losses, 1) if loss]
+        panels[RACE_NETWORKS.get(row["network"], "")][RACE_METHODS[row["method"]]] = [curve]
+    alone = panels.pop("", {})
+    title = f"Validation loss of {reports[0]['rows'][-1]['peers']} peers over time"
     subtitle = "nanoGPT with 0.8M parameters on emulated connections; DiLoCo gets 4 times the bandwidth"
-    return Chart(loss_dots(title, subtitle, groups, alone), f"{title}, with peerloom, DiLoCo, hivemind and DDP")
+    return Chart(loss_curves(title, subtitle, panels, alone, 1.4), f"{title}, with peerloom, DiLoCo, hivemind and DDP")
 
 
-def _best_of_race(report: Result) -> list[dict[str, Any]]:
-    runs: dict[tuple[str, str], list[Row]] = defaultdict(list)
-    for row in report["rows"]:
-        runs[row["network"], row["method"]].append(row)
-    return [{**min(each, key=lambda row: row["loss"] or math.inf), "tried": len(each)} for each in runs.values()]
+def race_runs(first: Result, *others: Result) -> str:
+    """Return all runs of race.py. The single machine is the same in every report."""
+    return table(first, *({**each, "rows": [row for row in each["rows"] if row["peers"] > 1]} for each in others))
+
+
+def _best_of_race(reports: Sequence[Result]) -> list[dict[str, Any]]:
+    """Return each method's best run with the first seed, with the "losses" of its setting by seed and their "mean"."""
+    runs: dict[tuple[str, str], dict[tuple[str, int], Row]] = defaultdict(dict)
+    for row in (row for report in reports for row in report["rows"]):
+        runs[row["network"], row["method"]][row["description"], row["seed"]] = row
+    rows = []
+    for each in runs.values():
+        best = min((row for row in each.values() if not row["seed"]), key=lambda row: row["loss"] or math.inf)
+        losses = [row["loss"] for row in each.values() if row["description"] == best["description"]]
+        rows.append({**best, "losses": losses, "mean": fmean(losses) if all(losses) else None})
+    return rows
 
 
 def long_run(swarm: Result, *alone: Result) -> str:
@@ -295,9 +313,9 @@ def long_run(swarm: Result, *alone: Result) -> str:
 def long_run_chart(swarm: Result, *alone: Result) -> Chart:
     """Return the loss of each home of long_run.py over time, and that of the best single machine of each report."""
     best = [min(each["rows"], key=lambda row: row["loss"]) for each in alone]
-    curves = {row["run"]: row["curves"] for row in (*swarm["rows"], *best) if "curves" in row}
+    homes, machines = ({row["run"]: row["curves"] for row in rows if "curves" in row} for rows in (swarm["rows"], best))
     title = "Validation loss during the long run"
-    return Chart(loss_curves(title, swarm["title"], curves), title)
+    return Chart(loss_curves(title, swarm["title"], {"": homes}, machines, 1.5), title)
 
 
 def long_run_sample(swarm: Result) -> str:
@@ -418,6 +436,7 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "speedup_chart": speedup_chart,
     "race": race,
     "race_chart": race_chart,
+    "race_runs": race_runs,
     "long_run": long_run,
     "long_run_chart": long_run_chart,
     "long_run_sample": long_run_sample,

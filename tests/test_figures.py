@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
+from typing import Any
 from xml.etree import ElementTree
 
 import pytest
+import torch
 
 from benchmarks.harness import BenchmarkError, Report
 from benchmarks.record import record, remove_folders
@@ -128,14 +130,14 @@ def test_further_seeds_count_like_the_first() -> None:
 
 def test_curves_share_their_axes_and_show_an_interruption() -> None:
     runs = {"ann": [[(0, 9.0), (10, 3.0)], [(30, 2.5), (40, 2.0)]], "ben": [[(20, 2.5), (40, 2.0)]]}
-    chart = ElementTree.fromstring(loss_curves("Title", "Subtitle", runs))
+    chart = ElementTree.fromstring(loss_curves("Title", "Subtitle", {"": runs}, {}, 1.5))
     curves = [
         [[*map(float, each.split(","))] for each in line.attrib["points"].split()]
         for line in chart.findall("{*}polyline")
     ]
     right, bottom = curves[-1][-1]
     relative = [[((right - x) / CURVES_WIDTH, (bottom - y) / CURVES_HEIGHT) for x, y in curve] for curve in curves]
-    assert relative == [[(0.75, 1)], [(0.25, 0.5), (0, 0)], [(0.5, 0.5), (0, 0)]]
+    assert relative == [[(0.5, 0.5), (0, 0)], [(0.75, 1)], [(0.25, 0.5), (0, 0)]]
 
 
 def test_the_papers_methods_are_compared_at_their_best_learning_rates() -> None:
@@ -154,29 +156,38 @@ def test_the_papers_methods_are_compared_at_their_best_learning_rates() -> None:
     assert figures.lordo({"runs": runs}).splitlines()[2:] == ["| LoRDO | peerloom | **1** | 7 | 1.000 |"]
 
 
-def test_the_race_shows_each_methods_best_run_on_one_scale() -> None:
-    runs = [
-        ("none", "alone", 2.25),
-        ("slow", "peerloom", 2.4),
-        ("slow", "peerloom", 2.0),
-        ("slow", "diloco", None),
-        ("slow", "diloco", 3.0),
-        ("slow", "ddp", None),
+def race_report(network: str, *runs: tuple[str, str, int, float | None]) -> dict[str, Any]:
+    """Return a result of race.py from the method, setting, seed and loss of its runs. The loss falls by 0.2 in each."""
+    rows = [
+        {"network": "none" if method == "alone" else network, "peers": 1 if method == "alone" else 4, "seconds": 240}
+        | {"method": method, "description": setting, "seed": seed, "loss": loss}
+        | ({"curve": [loss + 0.2, loss]} if loss else {})
+        for method, setting, seed, loss in (("alone", "a", 0, 2.25), *runs)
     ]
-    common = {"peers": 4, "seconds": 72.0, "upload_mbit": 0.714, "round_trip_ms": 50}
-    rows = [{**common, "network": network, "method": method, "loss": loss} for network, method, loss in runs]
-    report = json.loads(Report("Race", {"method": ("method", ""), "loss": ("loss", ".2f")}, rows).to_json())
-    assert figures.race(report).splitlines()[4:] == [
-        "| one machine | 2.25 | 1 |",
-        "| peerloom | 2.00 | 2 |",
-        "| torchft DiLoCo | 3.00 | 2 |",
-        "| PyTorch DDP |  | 1 |",
+    return dict(json.loads(Report("Race", {"method": ("method", "")}, rows).to_json()))
+
+
+def test_the_first_seed_selects_the_setting_of_a_method_in_the_race() -> None:
+    runs = [("peerloom", "a", 0, 2.1), ("peerloom", "b", 0, 2.0), ("peerloom", "b", 1, 2.4), ("peerloom", "b", 2, 1.9)]
+    reports = race_report("fast", *runs), race_report("slow", ("diloco", "a", 0, None), ("diloco", "b", 0, 3.0))
+    assert figures.race(*reports).splitlines()[4:] == [
+        "|  | one machine | 2.250 |  |",
+        "| Fast network | peerloom | 2.100 | 2.000, 2.400, 1.900 |",
+        "| Slow network | torchft DiLoCo | 3.000 |  |",
     ]
-    chart = ElementTree.fromstring(figures.race_chart(report).svg)
-    ours, theirs = (float(each.attrib["cx"]) for each in chart.findall("{*}circle"))
-    (line,) = chart.findall("{*}path")
-    assert float(line.attrib["d"][1:].split()[0]) == pytest.approx(ours + (theirs - ours) / 4, abs=0.1)
-    assert {"failed", "2.000", "0.71 Mbit/s upload"} <= {each.text for each in chart.findall("{*}text")}
+    assert figures.race_runs(*reports).splitlines()[4:] == ["| alone |", *4 * ["| peerloom |"], *2 * ["| diloco |"]]
+
+
+def test_the_races_panels_have_the_same_axes_and_the_same_baseline() -> None:
+    reports = race_report("fast", ("peerloom", "a", 0, 2.0)), race_report("slow", ("diloco", "a", 0, 2.5))
+    lines = ElementTree.fromstring(figures.race_chart(*reports).svg).findall("{*}polyline")
+    alone, ours, alone_again, theirs = (
+        torch.tensor([list(map(float, point.split(","))) for point in each.attrib["points"].split()]) for each in lines
+    )
+    assert ["stroke-dasharray" in each.attrib for each in lines] == [True, False, True, False]
+    torch.testing.assert_close(alone[:, 1], (ours[:, 1] + theirs[:, 1]) / 2, atol=0.1, rtol=0)
+    assert alone_again[:, 1].equal(alone[:, 1]) and ours[:, 0].max() < theirs[:, 0].min()
+    assert ours[1, 0] > ours[0, 0] and ours[1, 1] > ours[0, 1]  # The y axis of SVG points down.
 
 
 def test_a_chart_is_a_file_that_can_be_out_of_date(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
