@@ -98,17 +98,17 @@ CANDIDATES: dict[str, dict[str, list[Row]]] = {
     ALONE: {"none": [{"lr": lr} for lr in (0.002, 0.001, 0.004)]},
     "peerloom": {name: [{"lr": lr} for lr in (0.002, 0.003, 0.004)] for name in NETWORKS},
     "diloco": {
-        "fast": [diloco(0.003, 8, 1, 0, 0.5), diloco(0.002, 8, 1, 0, 0.7), diloco(0.004, 4, 1, 0, 0.3)],
+        "fast": [diloco(0.003, 8, 1, 0, 0.5), diloco(0.003, 8, 1, 0, 0.8), diloco(0.005, 4, 1, 0, 0.3)],
         "slow": [diloco(0.002, 32, 4, 7, 0.6), diloco(0.002, 32, 4, 7, 0.8), diloco(0.003, 32, 4, 7, 0.8)],
         "faulty": [diloco(0.003, 32, 2, 12, 0.8), diloco(0.003, 32, 2, 12, 0.6), diloco(0.002, 32, 2, 12, 0.9)],
     },
     "hivemind": {
-        "fast": [hivemind(lr, 16, part_kb=512) for lr in (0.003, 0.002, 0.004)],
+        "fast": [hivemind(0.002, 16, 24, 512), hivemind(0.003, 16, 12, 512), hivemind(0.004, 16, 12, 512)],
         "slow": [hivemind(0.004, 8), hivemind(0.002, 8), hivemind(0.002, 16)],
         "faulty": [hivemind(0.002, 16), hivemind(0.003, 16), hivemind(0.0014, 16)],
     },
     "ddp": {
-        "fast": [{"lr": lr, "batches": 1} for lr in (0.004, 0.003, 0.006)],
+        "fast": [{"lr": lr, "batches": 1} for lr in (0.004, 0.006, 0.005)],
         "slow": [power_sgd(0.003, 1, 1), power_sgd(0.003, 2, 4), power_sgd(0.005, 2, 4)],
         "faulty": [power_sgd(0.003, 2, 4), power_sgd(0.006, 2, 4), power_sgd(0.005, 1, 4)],
     },
