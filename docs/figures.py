@@ -305,8 +305,11 @@ def _best_of_race(reports: Sequence[Result]) -> list[dict[str, Any]]:
 
 
 def long_run(swarm: Result, *alone: Result) -> str:
-    """Return the table of long_run.py's swarm, followed by its single machines, and the forecast."""
-    forecast = f"the forecast was a speed-up of {swarm['rows'][-1]['forecast']:.1f}"
+    """Return the table of long_run.py's swarm, followed by its single machines, its speed-up and the forecast."""
+    row = swarm["rows"][-1]
+    best = [(each["rows"][0]["minutes"], min(run["loss"] for run in each["rows"])) for each in alone]
+    speedup = interpolate_speedup(row["minutes"], row["loss"], best)
+    forecast = f"the speed-up is {speedup:.1f}, and its forecast was {row['forecast']:.1f}"
     return table({**swarm, "notes": [forecast, *swarm["notes"]]}, *alone)
 
 
