@@ -28,6 +28,7 @@ from peer.replica.state import State
 from peer.run.definition import OuterConfig
 from peer.run.schedule import ScheduleConfig
 from peer.simulation.config import Experiment
+from peer.simulation.network_model import Links
 from peer.simulation.runner import Simulation, load_corpora
 from peer.simulation.virtual_peers import World
 from peer.statesync.blocks import UPDATE_BITS, WEIGHT_BITS, BlockLayout
@@ -168,7 +169,8 @@ def assemble(layout: BlockLayout, sources: list[State]) -> State:
 
 def train_joiner(swarm: World, state: State) -> tuple[float, float]:
     """Return the validation loss of a state, and the loss after training it on an unused shard."""
-    world = World(replace(swarm.experiment, peers=PEERS + 1), swarm.corpora, swarm.links, (), swarm.device)
+    experiment = replace(swarm.experiment, peers=PEERS + 1)
+    world = World(experiment, swarm.corpora, Links.ideal(experiment.peers), (), swarm.device)
     joiner = world.peers[PEERS]
     replica = world.build_replica(joiner)
     replica.catch_up(state)

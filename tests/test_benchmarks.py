@@ -126,6 +126,15 @@ def test_the_yield_reaches_its_goal_and_stays_below_the_theoretical_limit() -> N
 
 
 @pytest.mark.slow
+@pytest.mark.long
+def test_a_joiner_with_the_default_download_is_within_a_percent_of_an_exact_copy() -> None:
+    ended = run("join_loss", "--inner", "adamw", "--round", "5", "--json")
+    assert ended.returncode == 0, ended.stderr
+    (row,) = (row for row in json.loads(ended.stdout)["rows"] if row["download"] == "default")
+    assert max(row["excess"], row["later_excess"]) < 0.01
+
+
+@pytest.mark.slow
 def test_corrupted_input_is_refused_or_accepted() -> None:
     ended = run("fuzz", "--inputs", "500", "--only", "address", "--json")
     assert ended.returncode == 0, ended.stderr
