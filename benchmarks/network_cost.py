@@ -56,7 +56,7 @@ def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--mbit", type=int, action="append", help="only this bandwidth; repeatable")
-    parser.add_argument("--baseline", metavar="COMMIT", help="also measure this commit; 0.7.0 is be561214")
+    parser.add_argument("--baseline", metavar="COMMIT", help="also measure this commit; 0.8.0 is 0423c875")
     parser.add_argument("--seconds", type=float, default=15.0, help="duration of each of the two measurements")
     run_benchmark(parser, measure)
 
@@ -73,7 +73,7 @@ def measure(options: Namespace, folder: Path) -> Report:
         results = [each for group in groups for each in run_pairs(mbit, group, folder, options.seconds)]
         for version, result in zip(trees, results, strict=True):
             row = summarize(result)
-            row |= {"mbit": mbit, "version": version, "tcp_mbit": tcp_mbit}
+            row |= {"mbit": mbit, "version": version if options.baseline else None, "tcp_mbit": tcp_mbit}
             row["tcp_share"] = row["exchange_mbit"] / tcp_mbit
             log(str(row))
             rows.append(row)
