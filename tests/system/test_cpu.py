@@ -57,13 +57,13 @@ async def test_only_the_calling_threads_priority_is_lowered_and_never_raised(mon
     def priorities() -> list[int]:
         found = list[int]()
         for nice in (0, 15):  # 15: typical for a service
-            os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), nice)
+            os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), max(nice, before))
             lower_priority()
             found.append(os.getpriority(os.PRIO_PROCESS, threading.get_native_id()))
         return found
 
-    before = os.getpriority(os.PRIO_PROCESS, threading.get_native_id())
-    assert await run_in_thread("training", priorities) == [10, 15]
+    before = os.getpriority(os.PRIO_PROCESS, threading.get_native_id())  # Only root can go below this.
+    assert await run_in_thread("training", priorities) == [max(10, before), max(15, before)]
     assert os.getpriority(os.PRIO_PROCESS, threading.get_native_id()) == before
 
 
