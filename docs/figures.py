@@ -387,14 +387,6 @@ def attacks(report: Result) -> str:
     )
 
 
-def network_cost(report: Result) -> str:
-    """Return the table of network_cost.py, without the rows of the commit that it is compared with."""
-    hidden = ("version", "relative to the baseline")
-    columns = {name: column for name, column in report["columns"].items() if name not in hidden}
-    rows = [row for row in report["rows"] if row[report["columns"]["version"][0]] == "current"]
-    return table({**report, "columns": columns, "rows": rows})
-
-
 def checkpoints(report: Result) -> str:
     """Return the part "checkpoint" of state.py."""
     columns = {
@@ -448,7 +440,6 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "codec_yield": codec_yield,
     "codec_cost": codec_cost,
     "attacks": attacks,
-    "network_cost": network_cost,
     "checkpoints": checkpoints,
     "membership": membership,
 }
