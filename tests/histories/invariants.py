@@ -75,7 +75,7 @@ def reported_models_are_equal(history: History) -> Iterator[Case]:
     reporters = [life for life in history.lives if life.is_one_model and life not in repeated]
     reporters.sort(key=lambda life: life.trained_until_s)
     for first, second in combinations(reporters, 2):
-        if _have_finished_together(history, first, second):
+        if _have_finished_together(history, first, second) and not _trains_on_unseen(second, first):
             apart = _divergence(history, first, second)
             yield None if apart <= MAX_DIVERGENCE else f"{first.name} and {second.name} succeed {apart:.0%} apart"
 
@@ -496,6 +496,15 @@ def _have_finished_together(history: History, first: Life, second: Life) -> bool
     since_s = max(min(second.trained_until_s, until_s - NOTICE_S), TOGETHER_S)
     has_stayed = history.contact_s(first, second, since_s, until_s) >= until_s - since_s - 0.01 > 0
     return has_stayed and _end_known_to(history, first) == _end_known_to(history, second)
+
+
+def _trains_on_unseen(life: Life, other: Life) -> bool:
+    """Return whether a peer stands still until another, whose loop has ended early, has exited, and then trains on.
+
+    The other peer cannot wait forever, and its result does not bind this one (docs/protocol.md, "The end of a run").
+    """
+    steps_s = [at_s for at_s, _ in life.progress if at_s > other.ended_s - NOTICE_S]
+    return other.has_ended_early and bool(steps_s) and steps_s[0] > other.ended_s
 
 
 def _end_known_to(history: History, life: Life) -> tuple[object, ...]:
