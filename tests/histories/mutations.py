@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from unittest.mock import patch
 
+from peer.membership.quorum import Quorum
 from peer.net.records.fingerprint import Projection
 from peer.net.records.summary import Stage, StateSummary
 from peer.node import ending
 from peer.node.health import HealthMonitor
 from peer.node.node import Node
-from peer.node.verdict import Outcome, Verdict
+from peer.node.verdict import Outcome, Verdict, has_agreed
 from peer.replica import fingerprinting, replica
 from peer.replica.state import State, Tensors
 from peer.run.access import AccessList
@@ -29,6 +30,8 @@ def success_by_default() -> Iterator[None]:
 
     async def resume(node: Node) -> None:
         parts = node._parts
+        if not node._gate.closed.is_set():
+            return await real_resume(node)
         await node._gate.wait()
         await node.members.refresh()
         if all(each.summary.stage is Stage.TRAINING for each in node.members.live):
@@ -81,8 +84,12 @@ def verdict_from_one_slice() -> Iterator[None]:
 
 @contextmanager
 def no_final_averaging() -> Iterator[None]:
-    """A peer skips the final averaging, and keeps the weights of its last step."""
-    with patch.object(ending, "has_agreed", lambda *_: True):
+    """A peer that completes the run skips the final averaging, and keeps the weights of its last step."""
+
+    def agrees(quorum: Quorum, finishers: Mapping[str, StateSummary], own: StateSummary, origin: Projection) -> bool:
+        return own.stage is Stage.ENDED or has_agreed(quorum, finishers, own, origin)
+
+    with patch.object(ending, "has_agreed", agrees):
         yield
 
 
