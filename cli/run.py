@@ -307,7 +307,7 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
             if access.blocked and not invitation_only:
                 click.echo("Blocked peers and revoked members can now return with the shared link and a new id.")
         before, after = (run.lr_factor(each, present, spent) for each in (old, new))
-        if lengths or lr:
+        if after != before:
             click.echo(f"The learning rate at round {present} is now {after:.0%} of its peak (was {before:.0%}).")
         return new
 

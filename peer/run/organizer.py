@@ -107,7 +107,7 @@ def start_or_resume(run: RunT, home: Home, invitation_only: bool) -> RunT:
     if run.organizer:
         return run
     if not home.manifest.exists():
-        if not home.is_restored:
+        if not home.organizer_key.exists():
             logger.info("starting a new run with you as its organizer; others must use the join link to train with you")
         return create_run(run, home.path, invitation_only)
     with suppress(ConfigError):  # reported when the run is stored

@@ -18,7 +18,7 @@ from peer.net.records.member import Member
 from peer.run.amendment import Amendment, next_version
 from peer.run.amendment_store import AmendmentStore
 from peer.run.definition import OuterConfig
-from peer.run.organizer import create_run, draft_amendment, organizer_key, sign_and_save, with_finish
+from peer.run.organizer import create_run, draft_amendment, organizer_key, sign_and_save, start_or_resume, with_finish
 from peer.run.schedule import Kind, ScheduleConfig, amended_lr_factor
 from peer.system.home import Home
 from tests.support.memory_swarm import MemorySwarm, tiny_run
@@ -125,3 +125,16 @@ async def test_a_finished_run_is_extended_retuned_and_finished_early_and_an_offl
         assert swarm.events(name, "round")[-1]["lr"] == pytest.approx(1e-5)
         assert [event["version"] for event in swarm.events(name, "amendment")] == [3, 4, 5]
         assert read_status(Home(tmp_path / name)).rounds == present + 8
+
+
+def test_a_restored_organizer_is_not_told_of_a_new_run_after_a_failed_start(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    lost, restored = Home(tmp_path / "lost"), Home(tmp_path / "restored")
+    with caplog.at_level("INFO", logger="peer"):
+        start_or_resume(tiny_run(), lost, invitation_only=False)
+        restored.create()
+        shutil.copy(lost.organizer_key, restored.path)
+        for _ in range(2):
+            start_or_resume(tiny_run(), restored, invitation_only=False)
+    assert caplog.text.count("starting a new run") == 1

@@ -237,7 +237,7 @@ def _organize(config: Config, run: Manifest, home: Home) -> Manifest:
 
 
 def _create_run(config: Config, run: Manifest, home: Home) -> Manifest:
-    if not home.is_restored:
+    if not home.organizer_key.exists():
         logger.info("starting a new run with you as its organizer; others must use the join link, not this command")
     return create_run(run, home.path, config.invitation_only)  # A restart does not repeat the option.
 
