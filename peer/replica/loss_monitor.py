@@ -102,10 +102,11 @@ class ValidationMonitor:
             self.alarms = frozenset()
             return self.best
         # A step size that is too large raises both losses. Overfitting raises only the validation loss, so it is
-        # reported only if the training loss is clearly below the best validation loss and has not risen since.
-        has_gap = with_margin(training_loss, TOLERANCE) < self.best.loss
+        # reported only if the training loss is clearly below the best validation loss and has not risen since. A round
+        # may have a single batch, so a gradual rise needs that gap in all of its measurements.
+        gaps = [with_margin(each, TOLERANCE) < self.best.loss for _, each in self._recent]
         has_training_loss_risen = training_loss > self._best_training_loss
-        if self.best.loss < self._recent[0][0] < previous < loss and has_gap and not has_training_loss_risen:
+        if self.best.loss < self._recent[0][0] < previous < loss and all(gaps) and not has_training_loss_risen:
             self.alarms |= {"overfitting"}
         lowest_loss, earlier_training_loss = min(self._recent)
         if loss > with_margin(self.best.loss if training_loss >= self.best.loss else lowest_loss, SPIKE):
@@ -113,5 +114,5 @@ class ValidationMonitor:
             # alarm is already active, the training loss must also be the lowest of the recent measurements.
             is_new_low = all(training_loss <= each for _, each in self._recent)
             is_overfitting = (is_new_low or "overfitting" in self.alarms) and training_loss < earlier_training_loss
-            self.alarms |= {"overfitting" if has_gap and is_overfitting else "loss-spike"}
+            self.alarms |= {"overfitting" if gaps[-1] and is_overfitting else "loss-spike"}
         return self.best

@@ -19,9 +19,10 @@ def test_losses_that_rise_together_are_not_overfitting(training_change: float, a
     assert monitor.alarms == alarms
 
 
-def test_a_lucky_training_loss_is_not_overfitting() -> None:
+@pytest.mark.parametrize("lucky_loss", [2.33, 2.0])
+def test_a_lucky_training_loss_is_not_overfitting(lucky_loss: float) -> None:
     monitor = ValidationMonitor()
-    for round, (loss, training_loss) in enumerate([(2.36, 2.35), (2.38, 2.53), (2.39, 2.41), (2.49, 2.33)]):
+    for round, (loss, training_loss) in enumerate([(2.36, 2.35), (2.38, 2.53), (2.39, 2.41), (2.49, lucky_loss)]):
         monitor.add(Validation(loss, round, "data"), training_loss)
     assert not monitor.alarms
 
