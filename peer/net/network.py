@@ -397,9 +397,10 @@ class InternetNetwork:
         if found.addresses and is_own and found.expires_s > self._last_expiry_s:
             where = ", ".join(map(location_of, found.addresses))
             raise ConfigError(
-                f"Another daemon at {where} uses this peer's identity. If it has just exited, wait a minute. If you "
-                "joined with an invitation, it admits only one daemon; ask for a second one. If this home is a copy, "
-                f"rename {self._last_file.with_name(FILE_NAME)} to start with a new identity."
+                f"Another daemon at {where} uses this peer's identity. To replace it, as when restoring a backup, keep "
+                "your keys, stop that daemon, and retry a minute after it has exited. To run both from copies of one "
+                f"home, rename {self._last_file.with_name(FILE_NAME)}, which gives this one a new identity. An "
+                "invitation admits only one daemon, so ask for a second one if you joined with one."
             )
 
     def open_record(self, signed: bytes) -> Member | None:
