@@ -22,8 +22,10 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
@@ -431,6 +433,24 @@ def preload(methods: Sequence[str]) -> None:
     keep_freed_memory()  # Saves all methods a tenth of their CPU time.
 
 
+def repeat_finalists(first_rows: Sequence[Row], repeat: Callable[[str], list[Row]]) -> list[Row]:
+    """Return further runs of the methods with the lowest mean loss.
+
+    Those runs can change the order, in which case the method that has moved up is repeated too.
+
+    Args:
+        first_rows: Each method's best run with the first seed. A run without a loss ranks last.
+        repeat: Runs a method with the further seeds.
+    """
+    means = {row["method"]: row["loss"] or math.inf for row in first_rows}
+    further: dict[str, list[Row]] = {}
+    while waiting := [each for each in sorted(means, key=means.__getitem__)[:FINALISTS] if each not in further]:
+        method = waiting[0]
+        further[method] = repeat(method)
+        means[method] = fmean([means[method], *(row["loss"] or math.inf for row in further[method])])
+    return [row for rows in further.values() for row in rows]
+
+
 def measure(options: Namespace, folder: Path) -> Report:
     """Return a row for each network, method, setting and seed. Rows that are saved in the folder are reused.
 
@@ -451,6 +471,9 @@ def measure(options: Namespace, folder: Path) -> Report:
         path.write_text(json.dumps(row))
         return row
 
+    def repeat(best: Mapping[str, Entry], method: str) -> list[Row]:
+        return [get_row(replace(best[method], seed=seed)) for seed in range(1, options.seeds)]
+
     entries = list_entries(options)
     losses = {entry.name: get_row(entry)["loss"] or math.inf for entry in entries}
     rows = []
@@ -458,8 +481,7 @@ def measure(options: Namespace, folder: Path) -> Report:
         ranked = sorted((each for each in entries if each.network == network), key=lambda each: losses[each.name])
         best = {entry.method: next(each for each in ranked if each.method == entry.method) for entry in ranked}
         rows += [get_row(each, with_curve=each is best[each.method]) for each in ranked]
-        for entry in list(best.values())[:FINALISTS]:
-            rows += [get_row(replace(entry, seed=seed)) for seed in range(1, options.seeds)]
+        rows += repeat_finalists([get_row(each) for each in best.values()], partial(repeat, best))
     rows.sort(key=lambda row: (["none", *NETWORKS].index(row["network"]), list(CANDIDATES).index(row["method"])))
     title = (
         f"nanoGPT's model; {options.peers} peers have time for {options.steps:,} steps of {options.step_seconds:g} s"

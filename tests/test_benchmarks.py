@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from benchmarks.harness import Report, alternate
+from benchmarks.race import repeat_finalists
 from peer.simulation.config import Grid
 from peer.simulation.network_model import Links
 from tests.support import fork_server
@@ -141,6 +142,23 @@ def test_corrupted_input_is_refused_or_accepted() -> None:
     (row,) = json.loads(ended.stdout)["rows"]
     assert row["inputs"] == row["refused"] + row["accepted"] >= 500
     assert row["refused"] > 0 and row["accepted"] > 0
+
+
+@pytest.mark.parametrize(
+    ("further_loss_of_second", "repeated"),
+    [(2.0, {"first", "second"}), (5.0, {"first", "second", "third"}), (None, {"first", "second", "third"})],
+    ids=["order holds", "second falls behind", "second fails"],
+)
+def test_the_race_repeats_the_methods_that_end_up_best(
+    further_loss_of_second: float | None, repeated: set[str]
+) -> None:
+    losses = {"last": 4.0, "third": 3.0, "second": 2.0, "first": 1.0}
+    further = {**losses, "second": further_loss_of_second}
+    found = repeat_finalists(
+        [{"method": method, "loss": loss} for method, loss in losses.items()],
+        lambda method: [{"method": method, "loss": further[method]}],
+    )
+    assert sorted(row["method"] for row in found) == sorted(repeated)
 
 
 @pytest.mark.serial
