@@ -178,10 +178,19 @@ def test_a_contestant_of_the_race_learns_despite_a_crash(method: str) -> None:
 @pytest.mark.serial
 @pytest.mark.timeout(3000)
 @pytest.mark.parametrize("public_node", [(), ("--auxiliary",)], ids=["bootstrap", "auxiliary"])
-def test_a_rehearsal_beats_the_fastest_machine_and_raises_no_alarm(public_node: tuple[str, ...]) -> None:
+def test_a_rehearsal_beats_the_fastest_machine_and_raises_no_alarm(
+    public_node: tuple[str, ...], tmp_path: Path
+) -> None:
     """It has its full length, since a short run is spent on joining and faults, and only keeps up with one machine."""
     if missing := missing_requirement():
         pytest.skip(missing)
-    command = [sys.executable, str(ROOT / "benchmarks" / "rehearsal.py"), "--json", *public_node]
+    command = [
+        sys.executable,
+        str(ROOT / "benchmarks" / "rehearsal.py"),
+        "--json",
+        "--keep",
+        str(tmp_path),
+        *public_node,
+    ]
     ended = subprocess.run(command, cwd="/", capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stdout + ended.stderr
