@@ -88,7 +88,7 @@ def describe_attempts(bootstraps: Mapping[str, Obstacle]) -> str:
         "open, or send a newer link if its address has changed",
     }.get(
         max(map(scope_of, bootstraps), default=Scope.INTERNET),
-        f"If you are on that network, check that the organizer's peer is running. If not, the organizer has to "
-        f"{REMEDIES}, and then send a new link",
+        "If you are on that network, check that the organizer's peer is running. If you are elsewhere, the "
+        f"organizer has to {REMEDIES}, and then send a new link",
     )
     return f"no answer from {tried or 'any node'}. {advice}"

@@ -895,7 +895,10 @@ class Node:
             logger.info("this run is invitation-only; get a link with: peer run invite NAME%s", self.home.option)
         elif self._may_share_link and (self.config.link is None or is_isolated):
             if is_isolated:
-                logger.info("No bootstrap node is reachable (still retrying), so this peer starts its own swarm")
+                logger.info(
+                    "No bootstrap node is reachable, so this peer starts its own swarm. It keeps retrying, and the "
+                    "swarms merge once a node answers"
+                )
             if self.members.network.bootstraps:
                 logger.info("the join link %s", describe_scope(link.bootstraps))
             if self.info.install_command:
