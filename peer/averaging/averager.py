@@ -14,6 +14,7 @@ Either both sides of an exchange apply the same delta with opposite signs, or ne
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -27,6 +28,7 @@ from peer.averaging.admission import CROWDED, Admission, AuxiliaryAdmission
 from peer.averaging.codec import ONE_BIT_RATIO
 from peer.averaging.delta import ExchangeLayout, SlicedModel
 from peer.averaging.delta_queue import DeltaQueue
+from peer.averaging.divergence import estimate_divergence
 from peer.averaging.exchange import LEAVING, Exchange
 from peer.averaging.exchange_driver import INTERNAL_ERROR, ROUND_TRIPS, ExchangeDriver
 from peer.averaging.gate import FROZEN, HARMFUL, Gate
@@ -532,10 +534,20 @@ class Averager:
             await asyncio.to_thread(exchange.delta.decode_in_advance)
 
     async def _measure_norm(self, exchange: Exchange, recompute: bool = False) -> None:
+        # A sole partner's earlier deltas set too low a limit while the weights move fast, as in the first steps, and
+        # each refusal then lets the two drift further apart. It may always be two local updates away.
+        needs_update_norm = self.gate.is_sole(exchange.partner) and math.isfinite(exchange.max_divergence)
+
+        def measure() -> tuple[float, float]:
+            return self.view.norm(recompute), self.view.estimate_update_norm() if needs_update_norm else 0.0
+
         try:
-            exchange.model_norm = await asyncio.to_thread(self.view.norm, recompute)
+            exchange.model_norm, update_norm = await asyncio.to_thread(measure)
         except ProtocolError as error:
             exchange.abandon(Refusal(error.reason, error.detail))
+        else:
+            explained = estimate_divergence(2 * update_norm, 1.0, exchange.model_norm)
+            exchange.max_divergence = max(exchange.max_divergence, explained)
 
     def _report_error(self, exchange: Exchange, error: Exception) -> None:
         exchange.mark_lost(INTERNAL_ERROR.reason, INTERNAL_ERROR.detail)

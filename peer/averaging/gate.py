@@ -115,6 +115,10 @@ class Gate:
         typical = math.sqrt(squares / max(1, sum(sizes.values())))
         return max(MIN_FAR_DIVERGENCE, MAX_RATIO * max(typical, usual)) * math.sqrt(max(weight_ratio, 1 / weight_ratio))
 
+    def is_sole(self, partner: str) -> bool:
+        """Return whether there is no other recent partner with which to compare this one."""
+        return not self._find_others(partner)
+
     def record_divergences(self, partner: str, divergences: Mapping[str, float], is_far: bool) -> None:
         """Record the divergence that a delta has shown for each of its parameters, even if it has been refused."""
         row = self._table.touch(partner)
@@ -123,7 +127,7 @@ class Gate:
         # A far delta is not applied, so it cannot be scored. Such a partner would otherwise get in after each download.
         if is_far and row.times_harmful and not self.is_harmful(partner):
             self._refuse(row)
-        if is_far and not self._find_others(partner) and not self._is_far_in_part:  # It must not raise its own limit.
+        if is_far and self.is_sole(partner) and not self._is_far_in_part:  # It must not raise its own limit.
             row.divergences = {**divergences, **row.divergences}
         else:
             row.divergences.update(divergences)

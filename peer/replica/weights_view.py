@@ -16,8 +16,11 @@ from torch import Tensor
 from peer.errors import ProtocolError
 from peer.replica.buffer_roles import is_statistic, norm_of_parameters
 from peer.replica.checksum import Checksum
-from peer.replica.state import State, Tensors, is_out_of_memory
+from peer.replica.state import State, Tensors, is_out_of_memory, upload
 from peer.replica.weights_lock import WeightsLock
+
+SAMPLE_SIZE = 4096
+"""Approximate number of elements of a large tensor from which the norm of its local update is estimated."""
 
 
 class WeightsView:
@@ -37,6 +40,7 @@ class WeightsView:
         self.checksum = Checksum(0, 0)
         self._norm = 0.0
         self._norm_key = (-1, -1)
+        self._update_norm: float | None = None
 
     @contextmanager
     def computing(self) -> Iterator[None]:
@@ -82,7 +86,30 @@ class WeightsView:
                 self.checksum = Checksum(sum(torch.stack(sums).tolist()), key[0])
             self._norm = norm_of_parameters(dict(zip(self._state.weights, values, strict=True)))
             self._norm_key = key
+            self._update_norm = None
         return self._norm
+
+    def estimate_update_norm(self) -> float:
+        """Return the L2 norm of the parameters minus their anchor.
+
+        It is estimated from a sample of each tensor, which needs little memory and no full copy of an offloaded anchor.
+        The result is cached until `norm` is computed again.
+        """
+        if (update_norm := self._update_norm) is None:
+            names = [name for name in self._state.weights if not is_statistic(name)]
+            with self.computing():
+                norms = [self.read(partial(_estimate_distance, name, self._state.anchor)) for name in names]
+                update_norm = math.hypot(*torch.stack(norms).tolist()) if norms else 0.0
+            self._update_norm = update_norm
+        return update_norm
+
+
+def _estimate_distance(name: str, anchors: Tensors, weights: Tensors) -> Tensor:
+    weight = weights[name].detach().flatten()
+    stride = weight.numel() // SAMPLE_SIZE | 1  # An even stride would often stay in a few columns of a matrix.
+    anchor = upload(anchors[name].flatten()[::stride].contiguous(), weight.device)
+    distance: Tensor = torch.linalg.vector_norm(weight[::stride] - anchor) * math.sqrt(stride)
+    return distance
 
 
 def _norm_of(name: str, weights: Tensors) -> Tensor:

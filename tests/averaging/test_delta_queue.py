@@ -116,6 +116,21 @@ async def test_a_sole_partner_that_turns_to_garbage_stays_refused_and_both_know_
         assert ann.averager.has_strayed and eve.averager.has_strayed  # Their losses then decide which of them moves.
 
 
+@pytest.mark.parametrize(("partner_step", "is_accepted"), [(0.8, True), (3.0, False)])
+async def test_a_sole_partner_may_have_moved_as_far_as_this_peer(
+    tmp_path: Path, partner_step: float, is_accepted: bool
+) -> None:
+    """In the first steps of a run, the weights can change by most of their norm between two exchanges."""
+    ann, ben, _ = peers(tmp_path)
+    generator = torch.Generator().manual_seed(1)
+    async with training(ann, ben):
+        assert await exchange(ann, ben)
+        for each, step in ((ann, 0.8), (ben, partner_step)):
+            each.state.weights["w"] += step * torch.randn(48, 32, generator=generator)
+            each.averager.view.norm(recompute=True)
+        assert bool(await exchange(ann, ben)) == is_accepted
+
+
 @pytest.mark.parametrize("variances", [(1e4, 1e4), (1.0, 1e4)])
 async def test_large_running_statistics_neither_hide_a_difference_nor_cause_refusals(
     tmp_path: Path, variances: tuple[float, float]

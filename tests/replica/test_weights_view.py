@@ -42,6 +42,18 @@ def test_a_gathered_batch_is_a_copy_without_gradient(state: State) -> None:
     assert not found.requires_grad
 
 
+@pytest.mark.parametrize("shape", [(), (30,), (1024, 512)])
+def test_the_local_update_is_estimated_without_running_statistics(shape: tuple[int, ...]) -> None:
+    state = State({"w": torch.ones(shape), "norm.running_var": torch.ones(4)})
+    state.anchor = {name: each.clone() for name, each in state.weights.items()}
+    update = torch.randn(shape, generator=torch.Generator().manual_seed(0))
+    if len(shape) == 2:
+        update[:, ::2] = 0  # A sample from some of the columns would miss the update, or overstate it.
+    state.weights["w"].add_(update)
+    state.weights["norm.running_var"].add_(1e4)
+    assert WeightsView(state, WeightsLock()).estimate_update_norm() == pytest.approx(float(update.norm()), rel=0.05)
+
+
 def test_training_waits_while_a_weight_is_read(state: State) -> None:
     lock, reading = WeightsLock(), threading.Event()
 
