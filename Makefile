@@ -67,7 +67,7 @@ test-portable: $(VENV)/installed-dev
 # This takes hours, so a part that fails does not keep the others from running.
 test-all: lint
 	@$(BIN)/python -m tests.support.leftovers \
-		$(MAKE) --no-print-directory -j 1 -k test-all-realtime test-all-serial test-all-virtual
+		$(MAKE) --no-print-directory -j 1 -k test-all-virtual test-all-realtime test-all-serial
 
 test-all-virtual: $(VENV)/installed-dev
 	$(PYTEST) -n 2 --dist worksteal -m 'not realtime' --hypothesis-profile=full
