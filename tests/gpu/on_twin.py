@@ -281,7 +281,9 @@ async def test_running_out_of_memory_in_exchanges_only_postpones_them(tmp_path: 
         if GPU.current_stream() is not training_stream:
             raise torch.OutOfMemoryError
 
-    run, training_stream = real_time_run(rounds=10**6), GPU.current_stream()
+    # Ann waits for Ben, who could not download her state during the fault.
+    run = replace(real_time_run(rounds=10**6), peers=2)
+    training_stream = GPU.current_stream()
     swarm = MemorySwarm(tmp_path, replace(run, exchange=replace(run.exchange, codec=codec)))
     CARD.before_op = allocate
     leave_free(TOO_LITTLE_BYTES)
