@@ -195,6 +195,7 @@ async def test_killed_server_is_immediately_unreachable() -> None:
                 await waiting
             with pytest.raises(Unreachable):
                 await stream.send(HELLO, S)
+            await asyncio.to_thread(process.wait)  # Until it has exited, its listening socket may still accept.
             with pytest.raises(Unreachable, match="cannot be reached"):
                 await rpc.dial(address, S)
 
