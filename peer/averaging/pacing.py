@@ -359,14 +359,23 @@ class SweepTimer:
 
     def __init__(self, slices: int, now_s: float) -> None:
         self._slices = slices
-        self._times_s = deque([now_s], maxlen=TIMED_SWEEPS * slices)
+        self._start_s = now_s  # when the wait for the oldest timed exchange began
+        self._exchanges: deque[tuple[float, int]] = deque()  # the end of each timed exchange, and its slices
+        self._timed_slices = 0
 
     def record(self, slices: int, now_s: float) -> None:
-        """Record a completed exchange."""
-        self._times_s.extend([now_s] * slices)
+        """Record a completed exchange, and forget those that are not needed to cover `TIMED_SWEEPS` sweeps."""
+        self._exchanges.append((now_s, slices))
+        self._timed_slices += slices
+        while self._timed_slices - self._exchanges[0][1] >= TIMED_SWEEPS * self._slices:
+            self._start_s, forgotten = self._exchanges.popleft()
+            self._timed_slices -= forgotten
 
     def estimate(self, now_s: float, allowed_s: float, min_idle_s: float) -> float:
         """Return the duration of a sweep in seconds, or infinity if exchanges have stopped.
+
+        Each exchange counts with the wait that preceded it. The current wait replaces the oldest one as soon as it is
+        longer, so that the estimate is constant at a steady rate, and rises without delay if exchanges slow down.
 
         Args:
             now_s: The current monotonic time.
@@ -374,9 +383,10 @@ class SweepTimer:
                 its outer momentum when it joins or restarts.
             min_idle_s: Exchanges have stopped if none has succeeded for this time, and for `TIMED_SWEEPS` sweeps.
         """
-        first_s = self._times_s[0]
-        last_s = self._times_s[-1]
-        sweeps = len(self._times_s) / self._slices
-        if now_s - last_s > max(min_idle_s, TIMED_SWEEPS * max(allowed_s, (last_s - first_s) / sweeps)):
+        first_s = self._exchanges[0][0] if self._exchanges else self._start_s
+        last_s = self._exchanges[-1][0] if self._exchanges else self._start_s
+        sweeps = max(1, self._timed_slices) / self._slices
+        sweep_s = max(allowed_s, (last_s - self._start_s) / sweeps)
+        if now_s - last_s > max(min_idle_s, TIMED_SWEEPS * sweep_s):
             return math.inf
-        return max(allowed_s, (now_s - first_s) / sweeps)
+        return max(sweep_s, (now_s - first_s) / sweeps)

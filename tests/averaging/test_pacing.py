@@ -192,6 +192,17 @@ def test_the_sweep_time_is_measured_and_becomes_infinite_without_exchanges() -> 
     assert timer.estimate(140.0, allowed_s=3.0, min_idle_s=60.0) < timer.estimate(140.0, 3.0, 1.0) == math.inf
 
 
+@pytest.mark.parametrize(("slices", "burst"), [(1, [1]), (1, [1, 1]), (16, [1]), (16, [7]), (16, [8, 8])])
+def test_a_steady_rate_gives_the_same_sweep_time_at_any_moment(slices: int, burst: list[int]) -> None:
+    timer = SweepTimer(slices, 0.0)
+    for now_s in range(10, 1000, 10):
+        for count in burst:
+            timer.record(count, now_s)
+        for wait_s in (0, 5, 9):
+            sweep_s = timer.estimate(now_s + wait_s, allowed_s=1.0, min_idle_s=1.0)
+            assert sweep_s == pytest.approx(10 * slices / sum(burst))
+
+
 @pytest.mark.parametrize("claimed_s", [1e-9, 1e9])
 def test_a_quarter_of_the_peers_cannot_change_the_bandwidth_estimate(claimed_s: float) -> None:
     estimator = BandwidthEstimator()

@@ -12,7 +12,6 @@ import torch
 from torch import nn
 
 import peer
-from peer.averaging.pacing import TIMED_SWEEPS
 from peer.node.attendance import ABSENCE_TIMEOUT_S
 from peer.run import organizer
 from peer.run.amendment_store import AmendmentStore
@@ -53,10 +52,11 @@ class Friend(Script):
 
 
 @pytest.mark.slow
-async def test_idling_does_not_slow_the_exchanges_that_it_waits_for(tmp_path: Path) -> None:
+@pytest.mark.parametrize("friends", [2, 3])
+async def test_idling_does_not_slow_the_exchanges_that_it_waits_for(tmp_path: Path, friends: int) -> None:
     exchange = ExchangeConfig(non_iid=True, max_steps_per_sweep=2)
     swarm = MemorySwarm(tmp_path, peer.Run("throttled", rounds=50, inner_steps=500, exchange=exchange))
-    ann, *_ = (Friend(swarm, name) for name in NAMES)  # Two would always offer at once, and measure too short a sweep.
+    ann, *_ = (Friend(swarm, name) for name in NAMES[:friends])
     await asyncio.sleep(600)
     steps_before, exchanges_before = ann.steps, len(ann.events("exchange"))
     await asyncio.sleep(300)
@@ -64,8 +64,7 @@ async def test_idling_does_not_slow_the_exchanges_that_it_waits_for(tmp_path: Pa
     await swarm.stop()
     sweeps = 300 / (500 * STEP_S) * exchange.per_round  # One exchange covers this model.
     assert exchanges == pytest.approx(sweeps, rel=0.1)
-    # The exchanges come in pairs, and `SweepTimer` leaves out the wait before the oldest pair: one sweep on average.
-    assert steps == pytest.approx(2 * sweeps * TIMED_SWEEPS / (TIMED_SWEEPS - 1), rel=0.1)
+    assert steps == pytest.approx(exchange.max_steps_per_sweep * exchanges, rel=0.1)
 
 
 def make_swarm(folder: Path, is_organized: bool = True) -> MemorySwarm:
