@@ -550,12 +550,12 @@ class Node:
                 queue.send("shard", partial(parts.replica.set_shard, shard))
             revision = parts.replica.status.revision
             # A state that is downloaded during a pause of the training loop would be outdated before it could be
-            # loaded. The model of peers that are done is the exception, and its donors are about to leave.
+            # loaded. The exception is a model with a verdict: it no longer changes, and its donors are about to leave.
             is_responsive = queue.is_idle or queue.turns != turns
             if is_responsive:
                 await parts.replacer.follow_rollback(self.members.amendment.rollback)
             if not self._has_final_model:
-                min_stage = Stage.TRAINING if is_responsive else Stage.FOLLOWING
+                min_stage = Stage.TRAINING if is_responsive else Stage.UNCONFIRMED
                 if await parts.sync.poll(min_stage, can_wait=is_responsive and self._can_stop_training):
                     self._stop_to_catch_up()
             if parts.replica.status.revision != revision:

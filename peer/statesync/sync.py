@@ -191,7 +191,7 @@ class StateSync:
     # ------------------------------------------------------------------ during training
 
     async def poll(self, min_stage: Stage = Stage.TRAINING, can_wait: bool = False) -> bool:
-        """Adopt a better state if the records suggest that there is one whose holders have reached `min_stage`.
+        """Adopt a better state if the records suggest that there is one of which a holder has reached `min_stage`.
 
         Returns:
             Whether this peer should instead stop training and call `catch_up`. Always False unless `can_wait` is set.
@@ -216,7 +216,7 @@ class StateSync:
                 await self.fetcher.delete()
             return False
         backoff = self._backoff = self._backoff_of(choice.group.summary)
-        if choice.group.summary.stage < min_stage or runtime.monotonic() < backoff.next_s:
+        if all(each.summary.stage < min_stage for each in choice.holders) or runtime.monotonic() < backoff.next_s:
             return False
         try:
             self.is_busy = True
@@ -343,13 +343,14 @@ class StateSync:
 
     @property
     def _needs_state(self) -> bool:
-        return self._replacer.view.needs_state
+        return self._view([]).needs_state
 
     def _view(self, voters: Sequence[Member]) -> SwarmView:
         others = {each.peer_id: each.summary for each in voters if self._is_possible(each)}
         view = self._replacer.view
         return replace(
             view,
+            amendment=self._members.amendment,  # The replica receives it only after its current step.
             finishers=tuple(self._members.find_finishers(view.own, view.origin).values()),
             others=others,
             has_strayed=self._has_strayed() and not self._straying.has_downloaded,

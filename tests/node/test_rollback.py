@@ -43,6 +43,7 @@ class Member(Script):
     """Descends a parabola, on which the loss tells how far the weights have come."""
 
     eval_s = 0.0
+    step_s = STEP_S
 
     def main(self) -> bool:
         model = nn.ParameterDict({"w": nn.Parameter(torch.zeros(64))})
@@ -54,7 +55,7 @@ class Member(Script):
         eval_fn.dataset = "shared"  # type: ignore[attr-defined]
         opt = peer.Optimizer(self.swarm, model, torch.optim.SGD(model.parameters(), lr=0.005), eval_fn=eval_fn)
         while not opt.finished:
-            runtime.sleep(STEP_S)
+            runtime.sleep(self.step_s)
             model["w"].grad = model["w"].detach() - 1
             opt.step()
         return opt.finish()
@@ -172,6 +173,19 @@ async def test_without_a_server_a_member_serves_the_checkpoint(tmp_path: Path) -
     assert max(swarm.node(each).replica.state.round for each in (ANN, BEN)) <= 2
     assert not swarm.laptop.checkpoints.exists()
     await swarm.stop()
+
+
+async def test_a_loop_that_stands_still_through_a_rollback_and_the_end_gets_the_final_model(tmp_path: Path) -> None:
+    swarm = Community(tmp_path, rounds=4)
+    ann, ben = Member(swarm, ANN), Member(swarm, BEN)
+    await ann.reach(2)
+    eve = Member(swarm, EVE)  # She does not hold the checkpoint.
+    await eve.until(lambda: eve.phase == "training")
+    eve.step_s = 100 * ROUND_S
+    await asyncio.sleep(2 * STEP_S)
+    await swarm.roll_back("1")
+    assert await ann.result and await ben.result and not swarm.has_rolled_back(EVE)
+    assert await eve.result and swarm.has_rolled_back(EVE)
 
 
 async def test_a_peer_gives_up_on_lost_weights_when_the_run_would_have_ended(tmp_path: Path) -> None:
