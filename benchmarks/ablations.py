@@ -23,7 +23,7 @@ import torch
 from benchmarks.harness import ROOT, Report, log, run_benchmark
 from peer.simulation import results
 from peer.simulation.config import Grid, folder_name
-from peer.simulation.runner import Job, Simulation, load_corpora, plan
+from peer.simulation.runner import GridJob, Simulation, load_corpora, plan
 
 CPU = torch.device("cpu")
 COLUMNS = {
@@ -52,7 +52,7 @@ ABLATIONS = (
 )
 
 
-def simulate(job: Job) -> results.Outcome:
+def simulate(job: GridJob) -> results.SimulationOutcome:
     """Return the outcome of a job, which runs in this process unless it has been saved."""
     if (saved := job.result()) is not None:
         return saved.outcome

@@ -43,7 +43,7 @@ from benchmarks.harness import (
 )
 from peer.events import EventRecord
 from peer.net.memory_network import MemoryHub, MemoryNetwork
-from peer.net.records.validation import Validation
+from peer.progress.validation import Validation
 from peer.replica.checkpoints import staging
 from peer.run.definition import ExchangeConfig
 from peer.statesync import blocks

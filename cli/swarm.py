@@ -22,7 +22,7 @@ from .generate import CONTROLS
 from .help import Command, examples, model_option, option, settings
 
 if TYPE_CHECKING:
-    from peer.lm.daemon.local_swarm import LocalPeer, Report
+    from peer.lm.daemon.local_swarm import LocalPeer, LocalSwarmReport
 
 PROMPT, SAMPLE_TOKENS, TEMPERATURE = "The", 200, 0.5
 NEXT_STEPS = """
@@ -71,7 +71,7 @@ def command(peers: int, model: str | None, home: str | None, json: bool, **flags
             click.echo(f"\nText sampled from the model:\n  {sample_text(report.peers[0])}\n{NEXT_STEPS}")
 
 
-def results_table(report: Report) -> Table:
+def results_table(report: LocalSwarmReport) -> Table:
     """Return the table of results."""
     losses = report.assessment
     table = Table("", "rounds", "validation loss", "exchanges", "failed", "sent", box=None, pad_edge=False)

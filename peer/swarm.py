@@ -28,10 +28,10 @@ from peer.net.dht import KNOWN_FILE
 from peer.net.join_link import JoinLink
 from peer.net.link_scope import describe_scope
 from peer.net.network import InternetNetwork
-from peer.net.records.summary import Stage
 from peer.node.config import SwarmConfig
 from peer.node.node import Node
 from peer.node.verdict import Outcome
+from peer.progress.stage import Stage
 from peer.replica.conversions import copy_converted, is_converted
 from peer.run.amendment import DataPhase
 from peer.run.definition import Run

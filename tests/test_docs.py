@@ -11,7 +11,7 @@ from dataclasses import asdict, fields
 from pathlib import Path
 from typing import get_args
 
-from peer.averaging.protocol import TABLE, Event
+from peer.averaging.protocol import TABLE, ExchangeEvent
 from peer.errors import REASONS
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary
@@ -51,7 +51,7 @@ def test_documented_state_table_matches_the_code() -> None:
 
 def test_the_loss_of_a_partner_is_documented_for_every_phase() -> None:
     printed = {phase: after for phase, after, _ in rows("protocol.md", "When a partner is lost")}
-    assert printed == {phase.value: TABLE.get((phase, Event.LOST), phase).value for phase, _ in TABLE}
+    assert printed == {phase.value: TABLE.get((phase, ExchangeEvent.LOST), phase).value for phase, _ in TABLE}
 
 
 def test_documented_reasons_match_the_code() -> None:

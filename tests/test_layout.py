@@ -8,6 +8,7 @@ from __future__ import annotations
 import ast
 import re
 import tomllib
+from collections import defaultdict
 from collections.abc import Iterator
 from configparser import ConfigParser
 from fnmatch import fnmatch
@@ -48,15 +49,13 @@ def test_peer_join_and_the_examples_use_no_private_attributes_of_the_library() -
         assert not re.search(r"(swarm|optimizer|opt)\.(node|_)", path.read_text()), path
 
 
-def test_nothing_assigns_to_a_replica_from_outside() -> None:
-    assigned = [
-        f"{module(path)}: {ast.unparse(node)}"
-        for path in SOURCES
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
-        if re.search(r"replica\.", ast.unparse(node))
-    ]
-    assert assigned == []
+def test_no_two_classes_share_a_name() -> None:
+    modules = defaultdict[str, list[str]](list)
+    for path in ROOT.glob("peer/**/*.py"):
+        for node in ast.parse(path.read_text()).body:
+            if isinstance(node, ast.ClassDef) and path.parent.name != "wire":
+                modules[node.name].append(module(path))
+    assert {name: found for name, found in modules.items() if len(found) > 1} == {}
 
 
 def test_a_pure_module_performs_no_io() -> None:

@@ -18,9 +18,10 @@ from peer.averaging.partners import LONGEST_REST_S
 from peer.averaging.reports import Report, median_report
 from peer.errors import Refusal
 from peer.membership.member_list import MemberList
-from peer.net.records.summary import Stage, StateSummary
-from peer.net.records.token_count import partner_pull
+from peer.net.records.summary import StateSummary
 from peer.net.wire.peer_pb2 import Offer
+from peer.progress.stage import Stage
+from peer.progress.token_count import partner_pull
 from peer.replica.auxiliary import AuxiliaryReplica
 from peer.replica.replica import Replica
 from peer.system import runtime

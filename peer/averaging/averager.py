@@ -56,10 +56,11 @@ from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream
 from peer.net.ledbat import Bandwidth
 from peer.net.records.member import Claims, Member
-from peer.net.records.summary import Stage, StateSummary
-from peer.net.records.token_count import bound_weight, partner_pull
+from peer.net.records.summary import StateSummary
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Abort, Answer, Inquiry, Message, Offer
+from peer.progress.stage import Stage
+from peer.progress.token_count import bound_weight, partner_pull
 from peer.replica.replica import Replica
 from peer.replica.state import shapes_of
 from peer.replica.weights_view import WeightsView

@@ -21,7 +21,7 @@ import math
 from dataclasses import dataclass
 
 from peer.errors import ProtocolError
-from peer.net.records.work_counter import WorkCounter
+from peer.membership.work_counter import WorkCounter
 from peer.net.wire.peer_pb2 import Mixing
 
 TRANSIT_SWEEPS = 3

@@ -18,7 +18,7 @@ from peer.averaging.delta import DeltaSample
 from peer.averaging.exchange import Exchange
 from peer.averaging.gate import Gate
 from peer.averaging.score import Effect
-from peer.net.records.summary import Stage
+from peer.progress.stage import Stage
 from peer.replica.replica import Replica
 from peer.replica.state import SuppressOutOfMemory, is_out_of_memory
 from peer.system import runtime

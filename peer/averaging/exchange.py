@@ -14,7 +14,7 @@ from peer.averaging.exchange_driver import ExchangeDriver
 from peer.averaging.negotiation import check_norm
 from peer.averaging.protocol import ExchangeProtocol, ExchangeState
 from peer.errors import Refusal
-from peer.net.records.work_counter import WorkCounter
+from peer.membership.work_counter import WorkCounter
 from peer.net.wire.peer_pb2 import Mixing
 from peer.system import runtime
 

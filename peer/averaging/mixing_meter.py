@@ -6,8 +6,8 @@ import math
 from statistics import fmean
 
 from peer.membership.member_list import MemberList
-from peer.net.records.token_count import bound_speeds
 from peer.net.wire.peer_pb2 import Mixing
+from peer.progress.token_count import bound_speeds
 from peer.replica.replica import Replica
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 
 from peer.averaging.partners import PartnerTable
-from peer.net.dht_keys import Random
+from peer.net.dht_keys import RandomSampler
 from peer.net.records.member import Member
 
 DEGREE = 10
@@ -31,7 +31,7 @@ class Neighbors:
         generator: Chooses new neighbors. Other peers must not be able to predict its output.
     """
 
-    def __init__(self, table: PartnerTable, generator: Random) -> None:
+    def __init__(self, table: PartnerTable, generator: RandomSampler) -> None:
         self._table = table
         self._random = generator
 

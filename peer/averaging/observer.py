@@ -12,7 +12,8 @@ from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.pacing import Pacers, SweepTimer
 from peer.membership.member_list import MemberList
 from peer.net.records.member import Claims
-from peer.net.records.summary import NON_IID_ADVICE, Stage
+from peer.net.records.summary import NON_IID_ADVICE
+from peer.progress.stage import Stage
 from peer.replica.batch_fingerprint import SAME_BATCHES_ADVICE
 from peer.replica.replica import Replica
 from peer.system import runtime

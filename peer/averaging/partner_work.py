@@ -8,8 +8,8 @@ from statistics import fmean
 
 from peer.errors import ProtocolError
 from peer.membership.member_list import MemberList
+from peer.membership.work_counter import WorkCounter
 from peer.net.records.summary import StateSummary
-from peer.net.records.work_counter import WorkCounter
 from peer.net.wire import peer_pb2
 from peer.replica.replica import Replica
 

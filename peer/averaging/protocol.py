@@ -30,8 +30,8 @@ from typing import Any
 from peer.averaging.delta import Delta, ExchangeLayout, Read
 from peer.averaging.pacing import ArrivalTimer
 from peer.errors import ProtocolError, Refusal, refusal_from_peer
+from peer.membership.work_counter import WorkCounter
 from peer.net.ledbat import MAX_FRAME_BYTES
-from peer.net.records.work_counter import WorkCounter
 from peer.net.wire.peer_pb2 import Abort, Ack, Commit, Done, Frame, Message
 
 
@@ -50,7 +50,7 @@ class ExchangeState(Enum):
     IN_DOUBT = "in-doubt"
 
 
-class Event(Enum):
+class ExchangeEvent(Enum):
     """An input to the exchange state machine."""
 
     FRAME = "frame"
@@ -62,27 +62,29 @@ class Event(Enum):
     LOST = "lost"  # The stream has ended or timed out.
 
 
-TABLE: dict[tuple[ExchangeState, Event], ExchangeState] = {
-    (ExchangeState.INITIATING, Event.FRAME): ExchangeState.INITIATING,
-    (ExchangeState.INITIATING, Event.ACK): ExchangeState.INITIATING,
-    (ExchangeState.INITIATING, Event.COMMIT_SENT): ExchangeState.COMMITTING,
-    (ExchangeState.INITIATING, Event.ABORT): ExchangeState.ABORTED,
-    (ExchangeState.INITIATING, Event.LOST): ExchangeState.ABORTED,
-    (ExchangeState.COMMITTING, Event.ACK): ExchangeState.COMMITTING,
-    (ExchangeState.COMMITTING, Event.DONE): ExchangeState.APPLIED,
-    (ExchangeState.COMMITTING, Event.ABORT): ExchangeState.ABORTED,
-    (ExchangeState.COMMITTING, Event.LOST): ExchangeState.IN_DOUBT,
-    (ExchangeState.IN_DOUBT, Event.DONE): ExchangeState.APPLIED,
-    (ExchangeState.IN_DOUBT, Event.ABORT): ExchangeState.ABORTED,
-    (ExchangeState.RESPONDING, Event.FRAME): ExchangeState.RESPONDING,
-    (ExchangeState.RESPONDING, Event.ACK): ExchangeState.RESPONDING,
-    (ExchangeState.RESPONDING, Event.COMMIT): ExchangeState.APPLIED,
-    (ExchangeState.RESPONDING, Event.ABORT): ExchangeState.ABORTED,
-    (ExchangeState.RESPONDING, Event.LOST): ExchangeState.ABORTED,
+TABLE: dict[tuple[ExchangeState, ExchangeEvent], ExchangeState] = {
+    (ExchangeState.INITIATING, ExchangeEvent.FRAME): ExchangeState.INITIATING,
+    (ExchangeState.INITIATING, ExchangeEvent.ACK): ExchangeState.INITIATING,
+    (ExchangeState.INITIATING, ExchangeEvent.COMMIT_SENT): ExchangeState.COMMITTING,
+    (ExchangeState.INITIATING, ExchangeEvent.ABORT): ExchangeState.ABORTED,
+    (ExchangeState.INITIATING, ExchangeEvent.LOST): ExchangeState.ABORTED,
+    (ExchangeState.COMMITTING, ExchangeEvent.ACK): ExchangeState.COMMITTING,
+    (ExchangeState.COMMITTING, ExchangeEvent.DONE): ExchangeState.APPLIED,
+    (ExchangeState.COMMITTING, ExchangeEvent.ABORT): ExchangeState.ABORTED,
+    (ExchangeState.COMMITTING, ExchangeEvent.LOST): ExchangeState.IN_DOUBT,
+    (ExchangeState.IN_DOUBT, ExchangeEvent.DONE): ExchangeState.APPLIED,
+    (ExchangeState.IN_DOUBT, ExchangeEvent.ABORT): ExchangeState.ABORTED,
+    (ExchangeState.RESPONDING, ExchangeEvent.FRAME): ExchangeState.RESPONDING,
+    (ExchangeState.RESPONDING, ExchangeEvent.ACK): ExchangeState.RESPONDING,
+    (ExchangeState.RESPONDING, ExchangeEvent.COMMIT): ExchangeState.APPLIED,
+    (ExchangeState.RESPONDING, ExchangeEvent.ABORT): ExchangeState.ABORTED,
+    (ExchangeState.RESPONDING, ExchangeEvent.LOST): ExchangeState.ABORTED,
 }
 FINAL = frozenset({ExchangeState.APPLIED, ExchangeState.ABORTED, ExchangeState.IN_DOUBT})
 
-MESSAGE_EVENTS = {event.value: event for event in Event if event not in (Event.COMMIT_SENT, Event.LOST)}
+MESSAGE_EVENTS = {
+    event.value: event for event in ExchangeEvent if event not in (ExchangeEvent.COMMIT_SENT, ExchangeEvent.LOST)
+}
 """Mapping from the name of a message body to the event that it triggers."""
 
 ACK_S = 0.5
@@ -206,7 +208,7 @@ class ExchangeProtocol:
             self.sent_bytes += len(payload)
             return Message(frame=Frame(payload=payload))
         if self.state is ExchangeState.INITIATING and self._is_delta_shared:
-            self._advance(Event.COMMIT_SENT)
+            self._advance(ExchangeEvent.COMMIT_SENT)
             return Message(commit=Commit(counter=self.own_work.to_wire()))
         return None
 
@@ -223,16 +225,16 @@ class ExchangeProtocol:
         if event is None:
             raise ProtocolError("malformed", f"unexpected message '{body}' in an exchange")
         self._check(event)
-        if event is Event.FRAME:
+        if event is ExchangeEvent.FRAME:
             self._receive_frame(message.frame.payload, now_s)
-        elif event is Event.ACK:
+        elif event is ExchangeEvent.ACK:
             self._receive_ack(message.ack)
-        elif event is Event.COMMIT:
+        elif event is ExchangeEvent.COMMIT:
             if not self._is_delta_shared:
                 raise ProtocolError("truncated", "the initiator committed before the last leg")
             self.partner_work = self.parse_work(message.commit.counter)
             self._control.append(Message(done=Done()))
-        elif event is Event.ABORT:
+        elif event is ExchangeEvent.ABORT:
             self.refusal = refusal_from_peer(message.abort.reason, message.abort.detail)
             self.is_aborted_by_partner = True
             self._control.clear()
@@ -272,7 +274,7 @@ class ExchangeProtocol:
     def connection_lost(self, refusal: Refusal) -> None:
         """End the exchange because its stream has closed or timed out, unless the exchange has already ended."""
         if not self.ended:
-            self._advance(Event.LOST)
+            self._advance(ExchangeEvent.LOST)
             self.refusal = refusal
             self._control.clear()
 
@@ -280,18 +282,18 @@ class ExchangeProtocol:
         """End the exchange and queue an Abort message for the partner, unless the exchange has already ended."""
         if not self.ended:
             # After Commit, the responder may have applied the delta even if its messages are invalid.
-            self._advance(Event.LOST if self.state is ExchangeState.COMMITTING else Event.ABORT)
+            self._advance(ExchangeEvent.LOST if self.state is ExchangeState.COMMITTING else ExchangeEvent.ABORT)
             self.refusal = refusal
             self._control = [Message(abort=Abort(reason=refusal.reason, detail=refusal.detail))]
 
     def resolve(self, applied: bool) -> None:
         """Resolve the `IN_DOUBT` state according to whether the responder has applied the delta."""
-        self._advance(Event.DONE if applied else Event.ABORT)
+        self._advance(ExchangeEvent.DONE if applied else ExchangeEvent.ABORT)
 
-    def _advance(self, event: Event) -> None:
+    def _advance(self, event: ExchangeEvent) -> None:
         self._check(event)
         self.state = TABLE[self.state, event]
 
-    def _check(self, event: Event) -> None:
+    def _check(self, event: ExchangeEvent) -> None:
         if (self.state, event) not in TABLE:
             raise ProtocolError("late" if self.ended else "malformed", f"{event.value} in state {self.state.value}")

@@ -10,8 +10,9 @@ from collections.abc import Sequence
 from statistics import median_low
 from typing import NamedTuple
 
-from peer.net.records.summary import Stage, StateSummary
+from peer.net.records.summary import StateSummary
 from peer.net.wire.peer_pb2 import Offer
+from peer.progress.stage import Stage
 
 MIN_LAG_S, MAX_LAG_S = 1e-3, 1e9
 """Range to which a reported lag is clamped, since a member can send any value."""

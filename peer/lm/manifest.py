@@ -34,7 +34,7 @@ from peer.lm.models.lora import LoraConfig
 from peer.lm.models.size_limits import check_size
 from peer.lm.models.tokenizer import Tokenizer
 from peer.lm.optim.config import InnerConfig
-from peer.net.records.token_count import MIN_ROUNDS
+from peer.progress.token_count import MIN_ROUNDS
 from peer.run.amendment import UNLIMITED_ROUNDS
 from peer.run.definition import OMITTED, RANK_DIVISOR, RESTRICTED, FetchFile, Run, separate_retired
 from peer.run.schedule import ScheduleConfig

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from peer.net.records.work_counter import WorkCounter
+from peer.membership.work_counter import WorkCounter
 
 SPEED_MARGIN = 1.5
 """Factor by which a member's count may exceed what its highest reported speed explains."""

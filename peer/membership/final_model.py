@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from peer.membership.quorum import find_majority
-from peer.net.records.fingerprint import Projection
-from peer.net.records.summary import Stage, Standing, StateSummary
+from peer.net.records.summary import StateSummary
+from peer.progress.fingerprint import Projection
+from peer.progress.stage import Stage, Standing
 from peer.run.amendment import Amendment
 from peer.run.definition import Run
 

@@ -25,12 +25,13 @@ from peer.membership.quorum import MAX_VOTERS, Presence, Quorum
 from peer.membership.sampling import CLOCK_SLACK_S, MAX_PER_PARTNER, PeerSample
 from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_any, open_request
 from peer.net.dht_keys import SwarmSize
-from peer.net.records.fingerprint import Projection
 from peer.net.records.liveness import LIFE_S, greatest_age_s, refresh_interval_s
-from peer.net.records.summary import Stage, Standing, StateSummary
+from peer.net.records.summary import StateSummary
 from peer.net.version import PROTOCOL, Version
 from peer.net.version_skew import describe_skew, describe_swarm_version
 from peer.net.wire.peer_pb2 import Message
+from peer.progress.fingerprint import Projection
+from peer.progress.stage import Stage, Standing
 from peer.run.amendment import Amendment
 from peer.run.amendment_store import AmendmentStore
 from peer.run.definition import Run

@@ -16,11 +16,12 @@ from enum import StrEnum
 from typing import Any, NamedTuple, TypeVar
 
 from peer.net.dht_keys import key_distance
-from peer.net.records.fingerprint import Fingerprint
 from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Member
-from peer.net.records.summary import Stage, StateSummary
-from peer.net.records.validation import Validation
+from peer.net.records.summary import StateSummary
+from peer.progress.fingerprint import Fingerprint
+from peer.progress.stage import Stage
+from peer.progress.validation import Validation
 
 MAX_VOTERS = 64
 """Number of other members above which only a sample of them votes."""
@@ -37,7 +38,7 @@ SIGMAS = 3.0
 T = TypeVar("T")
 
 
-class Result(StrEnum):
+class QuorumResult(StrEnum):
     """Whether most members hold something."""
 
     YES = "yes"
@@ -48,14 +49,14 @@ class Result(StrEnum):
 class Vote(NamedTuple):
     """The result of a vote, the ids of those who have voted for it, and the counts in words."""
 
-    result: Result
+    result: QuorumResult
     holders: frozenset[str]
     reason: str
 
     @property
     def is_majority(self) -> bool:
         """Whether most members are known to be holders."""
-        return self.result is Result.YES
+        return self.result is QuorumResult.YES
 
 
 def count_votes(ballots: Mapping[str, bool | None], members: float = 0, sigmas: float = SIGMAS) -> Vote:
@@ -78,9 +79,9 @@ def count_votes(ballots: Mapping[str, bool | None], members: float = 0, sigmas: 
     if silent:
         reason += f", and {silent} did not answer"
     if len(holders) > threshold:
-        return Vote(Result.YES, holders, reason)
+        return Vote(QuorumResult.YES, holders, reason)
     is_outvoted = asked and asked - silent - len(holders) >= threshold
-    return Vote(Result.NO if is_outvoted else Result.UNKNOWN, holders, reason)
+    return Vote(QuorumResult.NO if is_outvoted else QuorumResult.UNKNOWN, holders, reason)
 
 
 def find_majority(ballots: Mapping[str, T | None], are_same: Callable[[T, T], bool]) -> Vote:

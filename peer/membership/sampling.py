@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from peer.net.dht_keys import Random
+from peer.net.dht_keys import RandomSampler
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Member
 
@@ -45,7 +45,7 @@ class PeerSample:
     single assignment and never modifies them in place.
     """
 
-    def __init__(self, own_id: str, random: Random) -> None:
+    def __init__(self, own_id: str, random: RandomSampler) -> None:
         self._own_id = own_id
         self._random = random
         self._known: dict[str, tuple[Member, str]] = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from peer.net.records.validation import Validation
+from peer.progress.validation import Validation
 
 
 class Turn(NamedTuple):

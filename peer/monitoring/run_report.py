@@ -17,13 +17,14 @@ from peer.membership.member_list import MemberList
 from peer.net.addresses import parse_multiaddr
 from peer.net.base import find_reachable
 from peer.net.records.alarms import decode_alarms
-from peer.net.records.fingerprint import SIZE
 from peer.net.records.liveness import LIFE_S, is_fresh
 from peer.net.records.member import Member
-from peer.net.records.summary import Standing, StateSummary
+from peer.net.records.summary import StateSummary
 from peer.net.version import satisfies
 from peer.net.version_skew import describe_skew
-from peer.node.report import Machine, PeerReport, fetch_report
+from peer.node.report import PeerReport, ServerResources, fetch_report
+from peer.progress.fingerprint import SIZE
+from peer.progress.stage import Standing
 from peer.replica.checkpoints.choice import describe_jumps
 from peer.replica.checkpoints.history import RunHistory
 from peer.run.amendment import Amendment
@@ -115,7 +116,7 @@ class ServerReport:
     status: str
     round: int | None
     version: str | None
-    machine: Machine | None
+    machine: ServerResources | None
     alarms: tuple[str, ...]
 
 

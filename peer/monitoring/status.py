@@ -20,7 +20,7 @@ from peer.monitoring.upload import Upload, merge_uploads
 from peer.run.forecast import Forecast
 from peer.system import event_log, files, runtime
 from peer.system.event_log import EventLog
-from peer.system.home import Holder, Home
+from peer.system.home import Home, LockHolder
 from peer.system.traffic import MonthlyTraffic
 
 RECENT_EXCHANGES = 8
@@ -550,7 +550,7 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
     return assess(replace(status, home=str(home.path), is_library=home.is_library, month_bytes=month_bytes), now_s)
 
 
-def _status_before_start(logged: Status, holder: Holder) -> Status:
+def _status_before_start(logged: Status, holder: LockHolder) -> Status:
     """Return the status of a daemon that has not logged a `start` event, omitting what earlier daemons have logged."""
     if logged.phase == "paused" and logged.paused and not _is_before(logged.paused.time, holder):
         return Status(paused=logged.paused)
@@ -565,7 +565,7 @@ def _status_before_start(logged: Status, holder: Holder) -> Status:
     return Status()
 
 
-def _is_before(time: str, holder: Holder) -> bool:
+def _is_before(time: str, holder: LockHolder) -> bool:
     """Return whether an event was logged before the running daemon started, with a tolerance of 1 ms."""
     return _unix_time(time) + 0.001 < holder.started
 

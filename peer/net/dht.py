@@ -43,11 +43,12 @@ from peer.net.lookup import look_up
 from peer.net.obstacles import Obstacle
 from peer.net.records.archive import MAX_FOUND, RecordArchive
 from peer.net.records.liveness import LIFE_S, RETENTION_S
-from peer.net.records.summary import Stage, StateSummary
-from peer.net.records.token_count import MAX_TOKENS
+from peer.net.records.summary import StateSummary
 from peer.net.tickets import PEER_ID
 from peer.net.version import PROTOCOL, RELEASE, Version
 from peer.net.wire.peer_pb2 import CheckInRequest, CheckInResponse, Record, SignedRecord
+from peer.progress.stage import Stage
+from peer.progress.token_count import MAX_TOKENS
 from peer.system import files, formats, runtime
 from peer.system.tasks import start_service
 

@@ -49,7 +49,7 @@ MAX_PER_KEY = 4 * RECORDS_PER_KEY
 T = TypeVar("T")
 
 
-class Random(Protocol):
+class RandomSampler(Protocol):
     """A source of randomness, such as `random.Random`."""
 
     def sample(self, population: Sequence[T], k: int) -> list[T]:
@@ -91,7 +91,7 @@ class SwarmSize:
         self.size = FIRST_SIZE
         self.is_member: Callable[[Member], bool] = lambda record: True
 
-    def next_keys(self, random: Random) -> list[int]:
+    def next_keys(self, random: RandomSampler) -> list[int]:
         """Return the distinct keys to read next."""
         keys = number_of_keys(self.size)
         return random.sample(range(keys), min(KEYS_PER_READ, keys))

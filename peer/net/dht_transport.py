@@ -22,7 +22,7 @@ from peer.errors import Unreachable, printable
 from peer.net.address_guard import select_addresses
 from peer.net.addresses import Zone, ip_version, parse_peer, with_host, zone_of
 from peer.net.base import DIAL_S, cancel_tasks
-from peer.net.dialer import Connection, Dialer
+from peer.net.dialer import AuthenticatedChannel, Dialer
 from peer.net.grpc_transport import REUSE_S, GrpcTransport, caller_key, seen_host
 from peer.net.pipes import PIPE_ERRORS
 from peer.net.wire.peer_pb2 import DhtRequest, DhtResponse
@@ -60,7 +60,7 @@ Answer = Callable[[str, bytes, bytes], Awaitable[tuple[bytes, Iterable[bytes]]]]
 
 @dataclass
 class _OpenConnection:
-    connection: Connection
+    connection: AuthenticatedChannel
     # Unix time of the last answer. A monotonic clock stops during a suspend, after which a dead connection would still
     # look recent.
     answered_s: float
@@ -110,7 +110,7 @@ class DhtTransport:
         """Return the address at which a node has last been reached, and those that it has claimed itself."""
         return list(dict.fromkeys([*self._reached.get(public_key, []), *self._claimed.get(public_key, [])]))
 
-    def connection_to(self, public_key: bytes) -> Connection | None:
+    def connection_to(self, public_key: bytes) -> AuthenticatedChannel | None:
         """Return the connection to a node, unless there is none or its last call has failed."""
         return self._open[public_key].connection if public_key in self._open else None
 

@@ -60,7 +60,7 @@ peers have left at once.
 
 
 @dataclass(frozen=True)
-class Connection:
+class AuthenticatedChannel:
     """An authenticated gRPC channel.
 
     Attributes:
@@ -124,7 +124,7 @@ class Dialer:
         shares_port: bool = False,
         may_forward: bool = True,
         source: Zone | None = None,
-    ) -> Connection:
+    ) -> AuthenticatedChannel:
         """Connect to a node.
 
         Args:
@@ -144,8 +144,8 @@ class Dialer:
         secure = partial(handshake or self._transport.connect, timeout_s=timeout_s)
         dial = partial(self._connect_directly, secure=secure, shares_port=shares_port, source=source)
         attempts = [direct := asyncio.create_task(dial(first))]
-        forwards: list[asyncio.Task[Connection]] = []
-        found: Connection | None = None
+        forwards: list[asyncio.Task[AuthenticatedChannel]] = []
+        found: AuthenticatedChannel | None = None
         try:
             head_start_s = 0.0 if self.is_blocked(first) else min(HEAD_START_S, timeout_s / 2)
             if (found := await _first_connection(attempts, head_start_s)) is None:
@@ -167,7 +167,9 @@ class Dialer:
             self._blocked[first] = None
         return found
 
-    async def open_pipe(self, node: Connection, addresses: Sequence[str], caller: Zone, is_last_hop: bool) -> Pipe:
+    async def open_pipe(
+        self, node: AuthenticatedChannel, addresses: Sequence[str], caller: Zone, is_last_hop: bool
+    ) -> Pipe:
         """Return a pipe to the server of a connected node, so that this peer can act as a gateway to it.
 
         A node could point its host name at another machine after it has been connected. Its key is therefore verified
@@ -205,10 +207,10 @@ class Dialer:
 
     async def _connect_directly(
         self, address: str, secure: Handshake, shares_port: bool, source: Zone | None
-    ) -> Connection:
-        attempts: list[asyncio.Task[Connection]] = []
+    ) -> AuthenticatedChannel:
+        attempts: list[asyncio.Task[AuthenticatedChannel]] = []
         probes: list[asyncio.Task[None]] = []
-        found: Connection | None = None
+        found: AuthenticatedChannel | None = None
         try:
             hosts = await self._find_hosts(address, source)
             if address in self.list_bootstraps():
@@ -252,28 +254,30 @@ class Dialer:
             raise DialError(location_of(address), Obstacle.PRIVATE)
         return list(permitted.values())
 
-    async def _connect_to_host(self, address: str, host: str, secure: Handshake, shares_port: bool) -> Connection:
+    async def _connect_to_host(
+        self, address: str, host: str, secure: Handshake, shares_port: bool
+    ) -> AuthenticatedChannel:
         if not shares_port:
-            return Connection(await secure(with_host(address, host)), address, zone_of(host), host)
+            return AuthenticatedChannel(await secure(with_host(address, host)), address, zone_of(host), host)
         public_key, _, port = parse_peer(address)
         own = await open_socket(host, port)
         own_port = own.getsockname()[1]
         pipe = TcpPipe(*await open_streams(own))
         channel = await secure(self.ports.forward(public_key, pipe))
-        return Connection(channel, address, zone_of(host), host, port=own_port)
+        return AuthenticatedChannel(channel, address, zone_of(host), host, port=own_port)
 
-    async def _connect_by_proxy(self, address: str, secure: Handshake) -> Connection:
+    async def _connect_by_proxy(self, address: str, secure: Handshake) -> AuthenticatedChannel:
         # This obstacle is recorded in advance, because the attempt is cancelled if it takes too long. It is reported
         # only while the node is not connected. A wrong key is more informative, so it is not overwritten.
         if self.obstacles.get(address) is not Obstacle.OTHER_KEY:
             self.obstacles[address] = Obstacle.PROXY
-        return Connection(await secure(address, proxy=_find_proxy(address)), address, Zone.PUBLIC)
+        return AuthenticatedChannel(await secure(address, proxy=_find_proxy(address)), address, Zone.PUBLIC)
 
-    async def _connect_by_gateway(self, gateway: str, address: str, secure: Handshake) -> Connection:
+    async def _connect_by_gateway(self, gateway: str, address: str, secure: Handshake) -> AuthenticatedChannel:
         public_key, *_ = parse_peer(address)
         pipe = await self._request_forward(gateway, public_key, is_last_hop=False)
         channel = await secure(self.ports.forward(public_key, pipe))
-        return Connection(channel, address, self.guard.swarm_zone, pipe.host, is_forwarded=True)
+        return AuthenticatedChannel(channel, address, self.guard.swarm_zone, pipe.host, is_forwarded=True)
 
     async def _request_forward(
         self, gateway: str, public_key: bytes, is_last_hop: bool, caller: Zone = Zone.MACHINE
@@ -290,7 +294,9 @@ class Dialer:
         return relay
 
 
-async def _first_connection(attempts: Sequence[asyncio.Task[Connection]], timeout_s: float) -> Connection | None:
+async def _first_connection(
+    attempts: Sequence[asyncio.Task[AuthenticatedChannel]], timeout_s: float
+) -> AuthenticatedChannel | None:
     """Wait until an attempt has succeeded, all have failed, or the time is up."""
     loop = asyncio.get_running_loop()
     end_s = loop.time() + timeout_s
@@ -303,7 +309,7 @@ async def _first_connection(attempts: Sequence[asyncio.Task[Connection]], timeou
     return next(iter(_connections(attempts)), None)
 
 
-async def _discard(attempts: Sequence[asyncio.Task[Connection]], kept: Connection | None) -> None:
+async def _discard(attempts: Sequence[asyncio.Task[AuthenticatedChannel]], kept: AuthenticatedChannel | None) -> None:
     """Cancel the attempts, and close all of their connections but one."""
     await cancel_tasks(attempts)
     for surplus in _connections(attempts):
@@ -311,11 +317,11 @@ async def _discard(attempts: Sequence[asyncio.Task[Connection]], kept: Connectio
             await surplus.channel.close()
 
 
-def _connections(attempts: Sequence[asyncio.Task[Connection]]) -> list[Connection]:
+def _connections(attempts: Sequence[asyncio.Task[AuthenticatedChannel]]) -> list[AuthenticatedChannel]:
     return [each.result() for each in attempts if each.done() and not each.cancelled() and not each.exception()]
 
 
-def _errors(attempts: Sequence[asyncio.Task[Connection]]) -> list[BaseException]:
+def _errors(attempts: Sequence[asyncio.Task[AuthenticatedChannel]]) -> list[BaseException]:
     return [error for each in attempts if each.done() and not each.cancelled() and (error := each.exception())]
 
 

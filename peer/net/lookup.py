@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Awaitable, Callable, Collection, Sequence
 
-from peer.net.dht_keys import MAX_PER_KEY, Random, SwarmSize, key_of, number_of_keys
+from peer.net.dht_keys import MAX_PER_KEY, RandomSampler, SwarmSize, key_of, number_of_keys
 from peer.net.records.member import Member
 
 KEYS_AT_ONCE = 64
@@ -24,7 +24,7 @@ ReadKeys = Callable[[Sequence[int], bool], Awaitable[list[list[Member]]]]
 async def look_up(
     read_keys: ReadKeys,
     swarm: SwarmSize,
-    random: Random,
+    random: RandomSampler,
     now: Callable[[], float],
     everyone: bool = False,
     including: Collection[str] = (),

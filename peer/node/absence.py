@@ -7,8 +7,9 @@ import math
 from functools import partial
 
 from peer.membership.member_list import MemberList
-from peer.net.records.summary import Stage, check_lag, check_partner
+from peer.net.records.summary import check_lag, check_partner
 from peer.node.attendance import ABSENCE_TIMEOUT_S, Attendance, Wait, decide_wait
+from peer.progress.stage import Stage
 from peer.replica.replica import Replica
 from peer.system.units import counted, duration
 

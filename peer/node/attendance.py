@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from peer.net.records.liveness import LIFE_S
-from peer.net.records.token_count import MIN_ROUNDS
+from peer.progress.token_count import MIN_ROUNDS
 
 ABSENCE_TIMEOUT_S = 600.0
 """Time for which the peers wait for an absent one before they train on."""

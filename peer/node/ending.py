@@ -19,13 +19,14 @@ from peer.averaging.averager import Averager
 from peer.membership.final_model import QUORUM_KEY, SUCCESS_KEY
 from peer.membership.member_list import MemberList
 from peer.membership.quorum import ABSENCE_S, Presence, Quorum
-from peer.net.records.fingerprint import Fingerprint
 from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Member
-from peer.net.records.summary import Stage, StateSummary
+from peer.net.records.summary import StateSummary
 from peer.node.convergence import Convergence
 from peer.node.final_check import FinalCheck
 from peer.node.verdict import TARGET_DISTANCE, Outcome, Verdict, has_agreed, judge
+from peer.progress.fingerprint import Fingerprint
+from peer.progress.stage import Stage
 from peer.replica.replica import Replica
 from peer.replica.state import size_of
 from peer.statesync.offline_models import OfflineModelAlarm

@@ -15,7 +15,7 @@ T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 
-class Gate:
+class AvailabilityGate:
     """Blocks a peer while it is unavailable.
 
     Args:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
-from enum import StrEnum
 
 from cachetools import LRUCache
 
@@ -14,9 +13,11 @@ from peer.net.addresses import location_of
 from peer.net.base import describe_overload
 from peer.net.dht_time import clock_warning
 from peer.net.records.liveness import is_fresh
-from peer.net.records.summary import Stage, check_partner
+from peer.net.records.summary import check_partner
 from peer.node.components import Components
+from peer.node.phase import Phase
 from peer.node.verdict import Outcome
+from peer.progress.stage import Stage
 from peer.system import runtime
 from peer.system.event_log import EventLog
 from peer.system.units import counted, duration
@@ -35,25 +36,6 @@ MIN_IDLE_S = 30.0
 """An alarm is raised after this many rounds and this many seconds without an exchange, if other peers are online."""
 
 logger = logging.getLogger(__name__)
-
-
-class Phase(StrEnum):
-    """What a node is doing. docs/concepts.md describes each phase."""
-
-    PAUSED = "paused"
-    STARTING = "starting"
-    SEARCHING = "searching"
-    SYNCING = "syncing"
-    WAITING = "waiting"
-    TRAINING = "training"
-    FINISHING = "finishing"
-    SERVING = "serving"
-    LEAVING = "leaving"
-
-    @property
-    def is_active(self) -> bool:
-        """Whether the peer publishes its record, exchanges and serves its state."""
-        return self in (Phase.WAITING, Phase.TRAINING, Phase.FINISHING, Phase.SERVING)
 
 
 class HealthMonitor:

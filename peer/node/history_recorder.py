@@ -10,9 +10,9 @@ from dataclasses import replace
 
 from peer.membership.count_audit import CountAudit, Delay, Excess
 from peer.membership.member_list import MemberList
+from peer.membership.work_counter import MAX_ENTRIES
 from peer.net.records.summary import StateSummary, check_lag, check_partner
-from peer.net.records.validation import Validation
-from peer.net.records.work_counter import MAX_ENTRIES
+from peer.progress.validation import Validation
 from peer.replica.checkpoints.history import MAX_JUMPS, CountJump, CurvePoint, Observations
 from peer.replica.replica import Replica
 from peer.system.home import Home

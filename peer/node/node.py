@@ -41,7 +41,6 @@ from peer.net.link_scope import describe_scope, select_first_node, shareable
 from peer.net.records.alarms import encode_alarms
 from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Claims
-from peer.net.records.summary import Stage
 from peer.net.version_skew import describe_needed_release
 from peer.node.absence import RESTART_ALONE
 from peer.node.attendance import Wait
@@ -50,11 +49,13 @@ from peer.node.clock_check import correct_start
 from peer.node.components import Components
 from peer.node.config import SwarmConfig
 from peer.node.ending import AWAITS_ROLLBACK
-from peer.node.gate import Gate
-from peer.node.health import HealthMonitor, Phase
+from peer.node.gate import AvailabilityGate
+from peer.node.health import HealthMonitor
 from peer.node.new_run import host_new_run
+from peer.node.phase import Phase
 from peer.node.request_server import RequestServer
 from peer.node.verdict import Outcome, Verdict
+from peer.progress.stage import Stage
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.outer_step import reset_to_anchor
 from peer.replica.replica import RoundStats
@@ -130,7 +131,7 @@ class Node:
         self.stopping = asyncio.Event()
         self.end: Stop | None = None
         self._availability = Availability(config, home)
-        self._gate = Gate(self._check_available, self._report_pause)
+        self._gate = AvailabilityGate(self._check_available, self._report_pause)
         self._health = HealthMonitor(self.members, events, is_organizer=is_organizer(home, run))
         self._requests = RequestServer(home, self.members, events, self._check_active)
         self.members.annotate = self._annotate

@@ -16,13 +16,13 @@ from pydantic import Field, TypeAdapter
 
 from peer.errors import ProtocolError, Unreachable, refusal_from_peer
 from peer.membership.member_list import MemberList
+from peer.membership.work_counter import MAX_ENTRIES
 from peer.net.base import IncomingStream, refuse
 from peer.net.records.alarms import encode_alarms
 from peer.net.records.member import Member
-from peer.net.records.token_count import MAX_TOKENS
-from peer.net.records.work_counter import MAX_ENTRIES
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Message, Report, ReportRequest
+from peer.progress.token_count import MAX_TOKENS
 from peer.replica.checkpoints import checkpoint_list
 from peer.replica.checkpoints.history import Observations, RunHistory, read_history
 from peer.statesync.transfer import check_request
@@ -40,7 +40,7 @@ _PeerId = Annotated[str, Field(pattern=r"^[\w-]{0,32}$")]
 
 
 @dataclass(frozen=True)
-class Machine:
+class ServerResources:
     """The resources of a server.
 
     Attributes:
@@ -72,7 +72,7 @@ class PeerReport:
     work: Annotated[dict[_PeerId, _Count], Field(max_length=MAX_ENTRIES)] = field(default_factory=dict)
     alarms: _Count = 0
     inactive: Annotated[str, Field(pattern="^[a-z-]{0,32}$")] = ""
-    machine: Machine | None = None
+    machine: ServerResources | None = None
 
 
 _JSON = TypeAdapter(PeerReport)
@@ -116,10 +116,10 @@ class ReportServer:
         return _JSON.dump_json(report)
 
 
-def _describe_machine(home: Home) -> Machine:
+def _describe_machine(home: Home) -> ServerResources:
     disk = shutil.disk_usage(home.path)
     checkpoint_bytes = max((each.size_bytes for each in checkpoint_list.entries(home.path)), default=0)
-    return Machine(disk.free, disk.total, checkpoint_bytes, os.getloadavg()[1], core_count())
+    return ServerResources(disk.free, disk.total, checkpoint_bytes, os.getloadavg()[1], core_count())
 
 
 async def fetch_report(members: MemberList, member: Member) -> PeerReport:

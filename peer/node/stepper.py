@@ -12,9 +12,9 @@ import torch
 from torch import Tensor, nn
 
 from peer.errors import ConfigError
-from peer.net.records.summary import Stage
 from peer.node.node import Node
 from peer.node.schedule_check import ScheduleCheck
+from peer.progress.stage import Stage
 from peer.replica.buffer_checks import ConstantBuffers
 from peer.replica.buffer_roles import BufferRoles
 from peer.replica.checkpoints import checkpoint

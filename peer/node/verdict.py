@@ -13,8 +13,8 @@ from enum import StrEnum
 from statistics import median_low
 
 from peer.membership.quorum import Presence, Quorum
-from peer.net.records.fingerprint import MAX_DISTANCE, MAX_FROZEN_DISTANCE, Projection
 from peer.net.records.summary import NON_IID_ADVICE, StateSummary
+from peer.progress.fingerprint import MAX_DISTANCE, MAX_FROZEN_DISTANCE, Projection
 from peer.system.units import counted
 
 TARGET_DISTANCE = MAX_DISTANCE / 4

@@ -8,9 +8,10 @@ from peer.membership.member_list import MemberList
 from peer.monitoring.run_report import Evidence, RunReport, build_report, gather_evidence
 from peer.monitoring.status import read_status
 from peer.net.base import Network
-from peer.net.records.summary import Stage, StateSummary
+from peer.net.records.summary import StateSummary
 from peer.node.report import PeerReport
 from peer.organizing.session import Session
+from peer.progress.stage import Stage
 from peer.replica.checkpoints import checkpoint_list
 from peer.replica.checkpoints.history import read_history
 from peer.run.amendment import Amendment

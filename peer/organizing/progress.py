@@ -10,7 +10,7 @@ from peer.errors import ConfigError
 from peer.membership.quorum import find_majority
 from peer.monitoring.status import read_status
 from peer.net.records.member import Member
-from peer.net.records.token_count import tokens_at_round
+from peer.progress.token_count import tokens_at_round
 from peer.replica.checkpoints import checkpoint_list
 from peer.run.amendment import Amendment
 from peer.run.definition import Run

@@ -20,11 +20,11 @@ from statistics import fmean, median_low
 
 import torch
 
-from peer.net.records.fingerprint import Projection
+from peer.membership.work_counter import WorkCounter
 from peer.net.records.member import Claims, Member
-from peer.net.records.summary import Stage
-from peer.net.records.token_count import MIN_WORK_WEIGHT, bound_weight
-from peer.net.records.work_counter import WorkCounter
+from peer.progress.fingerprint import Projection
+from peer.progress.stage import Stage
+from peer.progress.token_count import MIN_WORK_WEIGHT, bound_weight
 from peer.replica.outer_rule import OUTER_STEPS_PER_LAG
 from peer.replica.outer_step import local_update_norm, outer_step
 from peer.replica.replica import Replica, RoundStats, WeightDelta

@@ -1,4 +1,4 @@
-"""Computes the fingerprint of a model (see `peer.net.records.fingerprint`).
+"""Computes the fingerprint of a model (see `peer.progress.fingerprint`).
 
 The tensors are first summed into one vector with random signs, as in a count sketch, so that a fingerprint costs one
 pass over the model. The signs derive from the tensors' names, and the arithmetic runs on the CPU in float64, so the
@@ -17,7 +17,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from peer.net.records.fingerprint import MAX_VALUE, SIZE, Fingerprint, Projection
+from peer.progress.fingerprint import MAX_VALUE, SIZE, Fingerprint, Projection
 from peer.replica.buffer_roles import is_statistic, may_differ
 from peer.replica.state import State
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from itertools import pairwise
 from statistics import fmean, median
 
-from peer.net.records.validation import TOLERANCE, Validation, with_margin
+from peer.progress.validation import TOLERANCE, Validation, with_margin
 
 SPIKE = 0.2
 """Relative increase in validation loss that counts as a spike.

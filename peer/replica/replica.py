@@ -20,13 +20,14 @@ import torch
 from torch import Tensor
 
 from peer.errors import OutOfMemory
-from peer.net.records.fingerprint import Fingerprint, Projection
+from peer.membership.work_counter import MAX_UNINVITED, MAX_UNKNOWN, WorkCounter
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
-from peer.net.records.summary import Stage, StateSummary, WeightsStatus
-from peer.net.records.token_count import MAX_TOKENS, bound_speeds
-from peer.net.records.validation import Validation
-from peer.net.records.work_counter import MAX_UNINVITED, MAX_UNKNOWN, WorkCounter
+from peer.net.records.summary import StateSummary, WeightsStatus
+from peer.progress.fingerprint import Fingerprint, Projection
+from peer.progress.stage import Stage
+from peer.progress.token_count import MAX_TOKENS, bound_speeds
+from peer.progress.validation import Validation
 from peer.replica.bases import Bases
 from peer.replica.fingerprinting import measure_fingerprint, project_frozen, project_parameters
 from peer.replica.outer_rule import (

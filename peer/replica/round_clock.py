@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from peer.net.records.summary import Stage
-from peer.net.records.token_count import MIN_ROUNDS
+from peer.progress.stage import Stage
+from peer.progress.token_count import MIN_ROUNDS
 from peer.replica.state import State
 from peer.replica.step_timer import StepTimer
 from peer.run.amendment import Amendment

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from peer.errors import OutOfMemory
-from peer.net.records.validation import Validation
-from peer.net.records.work_counter import WorkCounter
+from peer.membership.work_counter import WorkCounter
+from peer.progress.validation import Validation
 from peer.replica.buffer_roles import BufferRoles, add_roles, describe_other_role, is_statistic
 
 Tensors = dict[str, Tensor]
@@ -62,7 +62,7 @@ class State:
         generation: Identifier of the latest rollback that was applied to this state, or 0 if there was none.
         counter: The work of each peer in these weights.
         settled_tokens: The part of `tokens` that has had time to reach all peers that average with this one.
-        origin: Projection of the initial parameters (see `peer.net.records.fingerprint`), from which the distance
+        origin: Projection of the initial parameters (see `peer.progress.fingerprint`), from which the distance
             trained is measured.
         unshared: The frozen parameters that every peer loads itself. They are neither saved nor sent.
         unshared_signs: `sample_signs` of `unshared`, which a joiner compares with those of its donor.

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from peer.net.records.fingerprint import Projection
-from peer.net.records.summary import Stage, WeightsStatus
+from peer.net.records.summary import WeightsStatus
+from peer.progress.fingerprint import Projection
+from peer.progress.stage import Stage
 
 
 class ReplicaStatus(NamedTuple):

@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from peer.errors import Cancelled, ConfigError, OutOfMemory
 from peer.events import Alarm, Evaluation, Event
 from peer.membership.validation_turns import Turn
-from peer.net.records.summary import Stage
-from peer.net.records.validation import Validation
+from peer.progress.stage import Stage
+from peer.progress.validation import Validation
 from peer.replica.loss_monitor import TrainingMonitor, ValidationMonitor
 from peer.replica.state import can_overwrite, copy_tensors, is_out_of_memory
 from peer.replica.temporary_copy import temporary_copy

@@ -20,9 +20,9 @@ from typing import Annotated
 from pydantic import Field, TypeAdapter
 
 from peer import __version__
-from peer.net.records.token_count import MAX_TOKENS
 from peer.net.version import RELEASE, release_numbers, satisfies
 from peer.net.wire.peer_pb2 import AmendmentUpdate
+from peer.progress.token_count import MAX_TOKENS
 from peer.run.access import AccessList
 from peer.system.units import quantity
 

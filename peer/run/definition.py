@@ -26,9 +26,9 @@ from peer.errors import ConfigError, Refusal
 from peer.net.identity import SIGNATURE_BYTES, Identity, verify
 from peer.net.join_link import JoinLink
 from peer.net.records.summary import RoundLimits
-from peer.net.records.token_count import MAX_TOKENS, MIN_ROUNDS, bound_weight
 from peer.net.tickets import NO_TICKET, SECRET_BYTES, make_ticket
 from peer.net.version_skew import describe_unknown_format
+from peer.progress.token_count import MAX_TOKENS, MIN_ROUNDS, bound_weight
 from peer.run.amendment import Amendment
 from peer.run.schedule import ScheduleConfig, amended_lr_factor, check_schedule, lr_factor
 from peer.system import files, toml

@@ -40,7 +40,7 @@ from peer.lm.definition import min_warmup_tokens
 from peer.lm.fine_tuning import define_fine_tuning
 from peer.lm.manifest import ROUND_S, Manifest
 from peer.lm.models import causal_lm, hub
-from peer.net.records.token_count import MIN_ROUNDS
+from peer.progress.token_count import MIN_ROUNDS
 from peer.replica.state import shapes_of
 from peer.simulation.network_model import Change, Links, churn
 from peer.system import toml
@@ -391,7 +391,7 @@ _Seeds = Annotated[tuple[Annotated[int, Field(ge=0, lt=2**32)], ...], Field(min_
 
 
 @dataclass(frozen=True)
-class _File:
+class _GridFile:
     """Top-level keys of a grid file."""
 
     __pydantic_config__ = toml.CHECKED
@@ -446,7 +446,7 @@ class Grid:
     @classmethod
     def of(cls, table: Mapping[str, Any], base: Path) -> Grid:
         """Create a grid from a parsed file. Relative paths are resolved against `base`."""
-        file = toml.validate(_File, dict(table))
+        file = toml.validate(_GridFile, dict(table))
         runs = [each for run in file.run for each in _combinations(toml.merge(file.common, run))]
         labels = [run.label for run, _ in runs]
         if len({folder_name(label).casefold() for label in labels}) < len(labels):

@@ -28,7 +28,7 @@ from peer.system import toml
 
 
 @dataclass(frozen=True)
-class _Group:
+class _PeerGroup:
     """A [[peers]] section of a links file."""
 
     count: Annotated[int, Field(ge=1, le=10**6)] = 1
@@ -46,12 +46,12 @@ class _Group:
 
 
 @dataclass(frozen=True)
-class _File:
+class _LinksFile:
     """Contents of a links file. `step_s` is the duration of an inner step on a peer with a relative speed of 1."""
 
     __pydantic_config__ = toml.CHECKED
 
-    peers: Annotated[tuple[_Group, ...], Field(min_length=1)]
+    peers: Annotated[tuple[_PeerGroup, ...], Field(min_length=1)]
     step_s: Annotated[float, Field(ge=1e-6, le=1e6)] = 1.0
 
 
@@ -101,10 +101,10 @@ class Links:
         """
         text = toml.read(source) if isinstance(source, Path) else ""
         try:
-            file = toml.validate(_File, toml.parse(text) if isinstance(source, Path) else source)
+            file = toml.validate(_LinksFile, toml.parse(text) if isinstance(source, Path) else source)
         except ConfigError as error:
             raise ConfigError(f"links '{source}': {error}") from error
-        trainers = [each for each in file.peers if not each.auxiliary] or [_Group()]
+        trainers = [each for each in file.peers if not each.auxiliary] or [_PeerGroup()]
         entries = chain.from_iterable(repeat(each.link(file.step_s), each.count) for each in trainers)
         auxiliaries = [each.link(file.step_s) for each in file.peers if each.auxiliary for _ in range(each.count)]
         if len(auxiliaries) > MAX_AUXILIARIES:
@@ -257,7 +257,7 @@ def churn_by_trace(path: Path, peers: int) -> tuple[Change, ...]:
     return tuple(changes)
 
 
-class Presence:
+class OnlineTimes:
     """Tracks which peers are online over time."""
 
     def __init__(self, changes: Sequence[Change], peers: int) -> None:

@@ -50,7 +50,7 @@ class Point:
 
 
 @dataclass(frozen=True)
-class Outcome:
+class SimulationOutcome:
     """Summary of a simulation.
 
     The loss and divergence fields are described in `Point`.
@@ -85,7 +85,7 @@ class Result:
     settings: dict[str, Any]
     model_bytes: int
     points: tuple[Point, ...]
-    outcome: Outcome
+    outcome: SimulationOutcome
 
 
 def write(path: Path, result: Result) -> None:
@@ -116,7 +116,7 @@ def read(path: Path) -> Result:
 
 @dataclass(frozen=True)
 class Row:
-    """The results of a single run in a grid, averaged over seeds. See `Outcome` for the other fields.
+    """The results of a single run in a grid, averaged over seeds. See `SimulationOutcome` for the other fields.
 
     Attributes:
         losses: The validation loss of each seed, in the order of `seeds`.

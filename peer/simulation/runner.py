@@ -30,9 +30,9 @@ from peer.lm.training.evaluation import HeldOutComparison, mean_loss
 from peer.run.forecast import Machine, estimate_speedup, with_auxiliary, with_downloads
 from peer.simulation import network_model, results
 from peer.simulation.config import Experiment, Grid, folder_name
-from peer.simulation.network_model import Presence
+from peer.simulation.network_model import OnlineTimes
 from peer.simulation.plots import mean_over_seeds
-from peer.simulation.results import Outcome, Point, Result, Row
+from peer.simulation.results import Point, Result, Row, SimulationOutcome
 from peer.simulation.synchronous import Synchronous
 from peer.simulation.virtual_peers import CHUNK_TOKENS, World
 from peer.simulation.virtual_swarm import VirtualSwarm
@@ -162,10 +162,10 @@ class Simulation:
         world = self.world
         return [world.presence.online_share(at, world.run.rounds * world.round_s) for at in range(len(world.peers))]
 
-    def _outcome(self, last: Point) -> Outcome:
+    def _outcome(self, last: Point) -> SimulationOutcome:
         peers = self.world.peers
         speeds = [link.batches_per_s for link in self.world.links.peers]
-        return Outcome(
+        return SimulationOutcome(
             algorithm=self.experiment.algorithm,
             peers=self.experiment.peers,
             rounds=last.round,
@@ -187,7 +187,7 @@ def forecast(experiment: Experiment, seconds: float) -> float | None:
     links = experiment.load_links()
     if experiment.algorithm != "peerloom" or not seconds or any(math.isinf(each.up_mbit) for each in links.peers):
         return None
-    presence = Presence(experiment.load_churn(links), experiment.peers)
+    presence = OnlineTimes(experiment.load_churn(links), experiment.peers)
     sweep_bits = experiment.sweep_bits
     machines = []
     for peer, link in enumerate(links.peers):
@@ -221,7 +221,7 @@ def check_grid(grid: Grid) -> None:
 
 
 @dataclass(frozen=True)
-class Job:
+class GridJob:
     """A single experiment of a grid and the path of its results file."""
 
     experiment: Experiment
@@ -233,7 +233,7 @@ class Job:
         return result if result is not None and result.outcome.is_complete else None
 
 
-def plan(experiments: Iterable[Experiment], folder: Path, device: torch.device) -> list[Job]:
+def plan(experiments: Iterable[Experiment], folder: Path, device: torch.device) -> list[GridJob]:
     """Return one job per experiment.
 
     The name of each results file contains a hash of the settings, the input files and the device, so changing any of
@@ -255,7 +255,7 @@ def plan(experiments: Iterable[Experiment], folder: Path, device: torch.device) 
         ]
         digest = hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()[:12]
         name = f"seed-{run.seed}-{digest}.json"
-        jobs.append(Job(experiment, folder / "runs" / folder_name(experiment.label) / name))
+        jobs.append(GridJob(experiment, folder / "runs" / folder_name(experiment.label) / name))
     return jobs
 
 
@@ -265,7 +265,7 @@ def _content(source: object) -> str:
 
 
 def simulate(
-    jobs: Sequence[Job], tokens: Path, processes: int, device: torch.device, progress: Callable[[float], None]
+    jobs: Sequence[GridJob], tokens: Path, processes: int, device: torch.device, progress: Callable[[float], None]
 ) -> list[str]:
     """Run jobs in a process pool. `KeyboardInterrupt` terminates the workers.
 
@@ -308,7 +308,7 @@ _completed: MutableSequence[float] = []
 """In a worker, the completed fraction of each job, in memory that is shared with the parent."""
 
 
-def _simulate(job: Job, index: int, tokens: Path, device: torch.device) -> None:
+def _simulate(job: GridJob, index: int, tokens: Path, device: torch.device) -> None:
     def report(round: int, loss: float | None) -> None:
         _completed[index] = min(simulation.completed, 0.99)  # The final averaging and evaluation follow.
 
@@ -323,7 +323,7 @@ def _prepare_worker(completed: Any) -> None:
     torch.set_num_threads(1)
 
 
-def summarize(grid: Grid, jobs: Iterable[Job]) -> tuple[list[Row], dict[str, list[Point]]]:
+def summarize(grid: Grid, jobs: Iterable[GridJob]) -> tuple[list[Row], dict[str, list[Point]]]:
     """Summarize the finished jobs of a grid.
 
     Returns:

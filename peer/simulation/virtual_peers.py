@@ -29,7 +29,7 @@ from peer.replica.state import copy_tensors, hash_model, state_of
 from peer.run.definition import OuterConfig
 from peer.simulation.config import Experiment
 from peer.simulation.gradients import BatchedGradients
-from peer.simulation.network_model import Change, Links, Presence
+from peer.simulation.network_model import Change, Links, OnlineTimes
 
 MIN_SHARDS = 16
 """Minimum number of data shards.
@@ -129,7 +129,7 @@ class World:
         self.corpora = corpora
         self.links = links
         self.device = device
-        self.presence = Presence(changes, count)
+        self.presence = OnlineTimes(changes, count)
         self.random = random.Random(run.seed)
         self.model = _initial_model(run, experiment.init).to(device)
         self._gradients = BatchedGradients(self.model)

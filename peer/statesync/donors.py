@@ -38,7 +38,7 @@ def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Me
     return sorted(donors, key=rank)
 
 
-class Backoff:
+class DownloadBackoff:
     """Delays repeated downloads of one model, so that a worse model or a failing donor cannot cause many of them.
 
     Attributes:

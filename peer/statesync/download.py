@@ -13,16 +13,16 @@ from dataclasses import replace
 import torch
 
 from peer.errors import ProtocolError, Unreachable
+from peer.membership.work_counter import WorkCounter
 from peer.net.base import Network, Stream, open_request
 from peer.net.ledbat import MIN_FRAME_BYTES
-from peer.net.records.fingerprint import parse_projection
 from peer.net.records.member import Member
-from peer.net.records.work_counter import WorkCounter
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import BlockRequest, Message, StateHeader, StateRequest
+from peer.progress.fingerprint import parse_projection
 from peer.replica.state import State, describe_mismatch, hash_frozen
 from peer.run.definition import Run
-from peer.statesync.state_file import Source, StateFile
+from peer.statesync.state_file import BlockSource, StateFile
 from peer.statesync.transfer import IDLE_TIMEOUT_S, SLOW_TIMEOUT_S, receive_answer, receive_fragments
 from peer.system import runtime
 
@@ -195,10 +195,10 @@ class Download:
         await receive_fragments(stream, append, sizes[index], MIN_FRAME_BYTES)
         if len(payload) < sizes[index]:
             raise Unreachable("the donor ended the stream early")
-        source = Source(donor.peer_id, self.headers[donor.peer_id].snapshot_id, answer.block_header.round)
+        source = BlockSource(donor.peer_id, self.headers[donor.peer_id].snapshot_id, answer.block_header.round)
         await asyncio.to_thread(self._store, index, bytes(payload), source)
 
-    def _store(self, index: int, payload: bytes, source: Source) -> None:
+    def _store(self, index: int, payload: bytes, source: BlockSource) -> None:
         values = self._layout.decode(index, payload)
         for segment, tensors in zip(self._layout.blocks[index], values, strict=True):
             extremes = torch.stack([each for tensor in tensors for each in torch.aminmax(tensor)])

@@ -16,7 +16,8 @@ from peer.events import Skip, StateDownload
 from peer.membership.member_list import MemberList
 from peer.net.base import cancel_tasks
 from peer.net.records.member import Member
-from peer.net.records.summary import CLEAR_MARGIN, Stage
+from peer.net.records.summary import CLEAR_MARGIN
+from peer.progress.stage import Stage
 from peer.replica.replica import Replica
 from peer.replica.state import State
 from peer.statesync.blocks import BlockLayout

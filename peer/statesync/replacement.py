@@ -1,6 +1,6 @@
 """The rule by which a peer chooses its model: more work wins, if the time allows it and it does not measure worse.
 
-Work is the count that travels with the weights (`peer.net.records.work_counter`). Peers whose counts and rounds are
+Work is the count that travels with the weights (`peer.membership.work_counter`). Peers whose counts and rounds are
 close hold the same model, and average with each other. If two models are further apart, the holders of the one with
 less work download the other, and measure the loss of both. If the model with more work is clearly worse, they publish
 that. Its holders then make the same measurement, and give way. A peer that cannot measure relies on those that can.
@@ -16,8 +16,9 @@ from dataclasses import replace
 from enum import StrEnum
 from typing import NamedTuple
 
-from peer.net.records.summary import CLEAR_MARGIN, Stage
-from peer.net.records.validation import with_margin
+from peer.net.records.summary import CLEAR_MARGIN
+from peer.progress.stage import Stage
+from peer.progress.validation import with_margin
 from peer.statesync.swarm_view import Group, SwarmView, find_groups
 
 

@@ -18,8 +18,8 @@ from dataclasses import replace
 
 from peer.errors import ConfigError, OutOfMemory
 from peer.events import Alarm, Event, StateDecision
-from peer.net.records.summary import Stage
-from peer.net.records.validation import with_margin
+from peer.progress.stage import Stage
+from peer.progress.validation import with_margin
 from peer.replica.buffer_roles import is_local
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.checkpoints.checkpointer import Checkpointer

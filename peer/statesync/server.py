@@ -22,7 +22,6 @@ from cachetools import LRUCache
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream, refuse
-from peer.net.records.summary import Stage
 from peer.net.wire.peer_pb2 import (
     BlockHeader,
     Fragment,
@@ -31,11 +30,12 @@ from peer.net.wire.peer_pb2 import (
     StateRequest,
     TensorEntry,
 )
+from peer.progress.stage import Stage
 from peer.replica.replica import Replica
 from peer.replica.state import State, Tensors
 from peer.replica.weights_view import WeightsView
 from peer.statesync.blocks import BlockLayout, BlockValues
-from peer.statesync.state_file import Source, StateFile
+from peer.statesync.state_file import BlockSource, StateFile
 from peer.statesync.transfer import IDLE_TIMEOUT_S, SLOW_TIMEOUT_S, check_request
 from peer.system import files, runtime
 from peer.system.tasks import background
@@ -79,7 +79,7 @@ _BUSY = Refusal("busy", "this peer is serving too many downloads; try another pe
 
 
 @dataclass(eq=False)
-class Snapshot:
+class ModelSnapshot:
     """A copy of the model whose tensors are mapped from a deleted file.
 
     Attributes:
@@ -121,7 +121,7 @@ class StateServer:
         self.remote_streams = 0
         self.last_served_s = LRUCache[str, float](MAX_CALLERS)
         self.served_bytes = 0
-        self.snapshot: Snapshot | None = None
+        self.snapshot: ModelSnapshot | None = None
         self._next_snapshot_s = 0.0
         # An exact copy of the live state uses this id plus the revision as its snapshot id. A reader thus discards its
         # earlier blocks if the state has been replaced or this peer has restarted.
@@ -210,7 +210,7 @@ class StateServer:
         self,
         stream: IncomingStream,
         request: StateRequest,
-        snapshot: Snapshot | None,
+        snapshot: ModelSnapshot | None,
         requests: _Requests,
     ) -> AsyncIterator[int]:
         """Answer a reader's requests, and yield the size of each block that has been sent."""
@@ -276,7 +276,7 @@ class StateServer:
 
     # ------------------------------------------------------------------ the snapshot
 
-    async def _open_snapshot(self, wanted: int) -> Snapshot | None:
+    async def _open_snapshot(self, wanted: int) -> ModelSnapshot | None:
         """Add a reader to a recent snapshot or to the wanted one. Return None if the live state has to be served."""
         async with self._snapshot_lock:
             snapshot = self.snapshot
@@ -305,7 +305,7 @@ class StateServer:
             for index in range(len(layout.blocks)):
                 if self._closed:
                     return
-                file.write(index, self._read(layout, live, index), Source(""))
+                file.write(index, self._read(layout, live, index), BlockSource(""))
             state = replace(
                 file.map(),
                 round=live.round,
@@ -314,7 +314,7 @@ class StateServer:
                 work=live.work,
                 counter=live.counter,
             )
-        self.snapshot = Snapshot(1 + runtime.rng().getrandbits(63), state, revision, runtime.monotonic())
+        self.snapshot = ModelSnapshot(1 + runtime.rng().getrandbits(63), state, revision, runtime.monotonic())
 
 
 async def _receive_requests(stream: Stream, requests: _Requests) -> None:

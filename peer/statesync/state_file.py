@@ -26,7 +26,7 @@ _CHECKSUM = struct.Struct("<I")
 _ENTRY_BYTES = _SOURCE.size + _CHECKSUM.size
 
 
-class Source(NamedTuple):
+class BlockSource(NamedTuple):
     """Where a block came from: the donor's peer id, and the snapshot and the round that the donor reported."""
 
     donor: str
@@ -79,7 +79,7 @@ class StateFile:
         """The peer ids of the donors of the stored blocks."""
         return {source.donor for source in self.sources.values()}
 
-    def write(self, index: int, values: BlockValues, source: Source) -> None:
+    def write(self, index: int, values: BlockValues, source: BlockSource) -> None:
         """Store a block of CPU tensors, unless the block is already stored."""
         parts = [tensor.numpy().data for tensors in values for tensor in tensors]
         packed = _SOURCE.pack(source.donor.encode(), source.snapshot_id, source.round)
@@ -95,7 +95,7 @@ class StateFile:
                 file.write(packed + checksum)
             self.sources = self.sources | {index: source}
 
-    def find_blocks(self, is_wanted: Callable[[Source], bool]) -> set[int]:
+    def find_blocks(self, is_wanted: Callable[[BlockSource], bool]) -> set[int]:
         """Return the indices of the stored blocks that have certain sources."""
         return {index for index, source in self.sources.items() if is_wanted(source)}
 
@@ -113,7 +113,7 @@ class StateFile:
         mapped = torch.from_file(str(self.path), shared=False, size=count, dtype=torch.float32, device="cpu")
         return self.layout.unpack(mapped[self._table_bytes // 4 :])
 
-    def _verify(self, file: BinaryIO) -> Iterator[tuple[int, Source]]:
+    def _verify(self, file: BinaryIO) -> Iterator[tuple[int, BlockSource]]:
         table = file.read(self._table_bytes)
         for index in range(len(self.layout.blocks)):
             entry = table[index * _ENTRY_BYTES : (index + 1) * _ENTRY_BYTES]
@@ -123,7 +123,7 @@ class StateFile:
             parts = [os.pread(file.fileno(), size, position) for position, size in self._ranges(index)]
             if self._checksum([packed, *parts]) == entry[_SOURCE.size :]:
                 donor, snapshot_id, round = _SOURCE.unpack(packed)
-                yield index, Source(donor.rstrip(b"\0").decode(errors="replace"), snapshot_id, round)
+                yield index, BlockSource(donor.rstrip(b"\0").decode(errors="replace"), snapshot_id, round)
 
     def _ranges(self, index: int) -> list[tuple[int, int]]:
         """Return the position and the size in bytes of each tensor of a block."""

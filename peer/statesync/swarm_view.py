@@ -8,8 +8,9 @@ from functools import cached_property
 from statistics import median_low
 from typing import NamedTuple
 
-from peer.net.records.fingerprint import MAX_DISTANCE, Projection
-from peer.net.records.summary import ID_PREFIX, Stage, StateSummary, check_lag, check_partner
+from peer.net.records.summary import ID_PREFIX, StateSummary, check_lag, check_partner
+from peer.progress.fingerprint import MAX_DISTANCE, Projection
+from peer.progress.stage import Stage
 from peer.run.amendment import Amendment
 
 

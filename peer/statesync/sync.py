@@ -23,9 +23,10 @@ from peer.events import Alarm, Skip, StateDecision
 from peer.membership.member_list import MemberList
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Member
-from peer.net.records.summary import ID_PREFIX, MAX_REJECTED, NON_IID_ADVICE, Stage, StateSummary
+from peer.net.records.summary import ID_PREFIX, MAX_REJECTED, NON_IID_ADVICE, StateSummary
+from peer.progress.stage import Stage
 from peer.statesync.ballots import collect_ballots, read_ballots
-from peer.statesync.donors import Backoff, rank_donors
+from peer.statesync.donors import DownloadBackoff, rank_donors
 from peer.statesync.fetcher import Candidate, StateFetcher
 from peer.statesync.replacement import Cause, Challenger, Decision, find_challengers, find_later_round
 from peer.statesync.replacer import StateReplacer
@@ -107,10 +108,10 @@ class StateSync:
         self.disk_problem = ""
         # There is one backoff per generation and stage. The weights of a rollback and those at the end of the run are
         # new models, so earlier failures must not delay their download.
-        self._backoffs = defaultdict[tuple[int, Stage], Backoff](Backoff)
-        self._backoff = Backoff()  # that of the latest download
+        self._backoffs = defaultdict[tuple[int, Stage], DownloadBackoff](DownloadBackoff)
+        self._backoff = DownloadBackoff()  # that of the latest download
         # Spaces out the calls to members that hold another model, if their records do not show which side is ahead.
-        self._ask_backoff = Backoff()
+        self._ask_backoff = DownloadBackoff()
         self._download_s = 0.0
         self._rejections = 0
         self._max_wait_s = 0.0  # how long the donors of the last attempt are worth waiting for
@@ -177,7 +178,7 @@ class StateSync:
 
     async def _wait_for_donor(self) -> Candidate | None:
         """Download a state, and wait for its donors if they are busy or silent."""
-        pauses = Backoff()
+        pauses = DownloadBackoff()
         busy_since_s = None
         while (candidate := await self.fetch(is_waiting=True)) is None:
             busy_since_s = busy_since_s or runtime.monotonic()
@@ -395,7 +396,7 @@ class StateSync:
                 choices.append(_Choice(group, holders, donors))
         return min(choices, key=lambda each: not each.donors, default=None)
 
-    def _backoff_of(self, model: StateSummary) -> Backoff:
+    def _backoff_of(self, model: StateSummary) -> DownloadBackoff:
         return self._backoffs[model.generation, model.stage]
 
     def _reject(self, donors: Iterable[str], is_certain: bool = True) -> None:

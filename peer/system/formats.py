@@ -35,7 +35,7 @@ class RetiredFormat(UnknownFormat):
 
 
 @dataclass(frozen=True)
-class Format:
+class StoredFormat:
     """A kind of versioned file.
 
     Attributes:
@@ -107,15 +107,15 @@ class Format:
         return content | {"format": self.version}
 
 
-HOME = Format("home", 1)
+HOME = StoredFormat("home", 1)
 """Covers the names of a home's files, and the files that have no version of their own."""
 
-CHECKPOINT = Format("checkpoint", 6, {5: migrations.upgrade_checkpoint_5}, has_checksum=True)
-AMENDMENT = Format("amendment", 2, parse_binary=migrations.parse_amendment_1)
-SHAPES = Format("shapes", 2, parse_binary=migrations.parse_shapes_1)
-ARCHIVE = Format("archive", 2, parse_binary=migrations.parse_archive_1)
-ENVIRONMENT = Format("environment", 1)
-HISTORY = Format("history", 1)
+CHECKPOINT = StoredFormat("checkpoint", 6, {5: migrations.upgrade_checkpoint_5}, has_checksum=True)
+AMENDMENT = StoredFormat("amendment", 2, parse_binary=migrations.parse_amendment_1)
+SHAPES = StoredFormat("shapes", 2, parse_binary=migrations.parse_shapes_1)
+ARCHIVE = StoredFormat("archive", 2, parse_binary=migrations.parse_archive_1)
+ENVIRONMENT = StoredFormat("environment", 1)
+HISTORY = StoredFormat("history", 1)
 
 HOME_FILE = "format.json"
 
@@ -154,7 +154,7 @@ def migrate_home(home: Path) -> None:
             HOME.write(home / HOME_FILE, {})
 
 
-def _find_files(home: Path) -> Iterator[tuple[Path, Format]]:
+def _find_files(home: Path) -> Iterator[tuple[Path, StoredFormat]]:
     for pattern, kind in _PATTERNS.items():
         with suppress(OSError):
             yield from [(path, kind) for path in home.glob(pattern)]

@@ -66,7 +66,7 @@ os.register_at_fork(after_in_child=_close_inherited_locks)
 
 
 @dataclass(frozen=True)
-class Holder:
+class LockHolder:
     """The process that currently holds, or most recently held, the lock on a home folder.
 
     Attributes:
@@ -279,7 +279,7 @@ class Home:
                     fcntl.flock(file, fcntl.LOCK_UN)
                 os.close(file)
 
-    def _wait_for_lease(self) -> Holder | None:
+    def _wait_for_lease(self) -> LockHolder | None:
         """Wait until no other host holds the lock, and return the last holder.
 
         Raises:
@@ -296,7 +296,7 @@ class Home:
         self._check_unclaimed(latest, holder)
         return latest
 
-    def _check_unclaimed(self, latest: Holder | None, earlier: Holder | None) -> None:
+    def _check_unclaimed(self, latest: LockHolder | None, earlier: LockHolder | None) -> None:
         if latest is not None and latest != earlier and latest.has_lease:
             raise self.in_use(latest)
 
@@ -341,7 +341,7 @@ class Home:
             # This may be a transient disk error.
             return False
 
-    def holder(self) -> Holder | None:
+    def holder(self) -> LockHolder | None:
         """Return the current or most recent holder of the lock, or None if the home folder has never been locked."""
         if (holder := self._read_holder()) is None:
             return None
@@ -356,11 +356,11 @@ class Home:
                 return True
         return False
 
-    def _read_holder(self) -> Holder | None:
-        """Read the lock file without determining `Holder.live`. Unlike `stat`, opening a file bypasses NFS's cache."""
+    def _read_holder(self) -> LockHolder | None:
+        """Read the lock file without determining `live`. Unlike `stat`, opening a file bypasses NFS's cache."""
         missing_or_empty = suppress(FileNotFoundError, NotADirectoryError, ValueError, TypeError)
         with self.checked_access(), missing_or_empty, self.lock_file.open("rb") as file:
-            return Holder(**json.load(file), live=False, renewed=os.fstat(file.fileno()).st_mtime)
+            return LockHolder(**json.load(file), live=False, renewed=os.fstat(file.fileno()).st_mtime)
         return None
 
     def write_address(self, address: str) -> None:
@@ -401,7 +401,7 @@ class Home:
             return self.link.read_text(errors="replace").strip()
         return ""
 
-    def in_use(self, holder: Holder | None) -> ConfigError:
+    def in_use(self, holder: LockHolder | None) -> ConfigError:
         """Return the error to raise when another daemon has locked the home folder."""
         if holder is not None and (holder.host, holder.pid) == (socket.gethostname(), os.getppid()):
             return ConfigError(

@@ -25,7 +25,7 @@ MIN_AMD_BYTES = 5 * 2**30
 
 
 @dataclass(frozen=True)
-class Gpu:
+class GraphicsCard:
     """A graphics card.
 
     Attributes:
@@ -48,11 +48,11 @@ class CudaBuild:
     min_capability: tuple[int, int]
     max_capability: tuple[int, int]
 
-    def has_kernels(self, gpu: Gpu) -> bool:
+    def has_kernels(self, gpu: GraphicsCard) -> bool:
         """Return whether the build can use a card, given a recent driver. An unknown card is assumed to be recent."""
         return gpu.vendor == "NVIDIA" and self.min_capability <= (gpu.capability or (8, 6)) <= self.max_capability
 
-    def runs_on(self, gpu: Gpu) -> bool:
+    def runs_on(self, gpu: GraphicsCard) -> bool:
         """Return whether the build can use a card with its present driver."""
         return self.has_kernels(gpu) and gpu.driver >= self.min_driver
 
@@ -67,7 +67,7 @@ CUDA_BUILDS = (
 ROCM_BUILD = "rocm7.2"
 
 
-def choose_build(gpus: Sequence[Gpu]) -> str:
+def choose_build(gpus: Sequence[GraphicsCard]) -> str:
     """Return the name of the build that can use the most NVIDIA cards, or else the one for AMD or for the CPU.
 
     If only the driver is missing or too old, the result is the build that works once it has been updated.
@@ -80,7 +80,7 @@ def choose_build(gpus: Sequence[Gpu]) -> str:
     return best.name if any(map(best.has_kernels, gpus)) else "cpu"
 
 
-def advise_on_unused_gpus(gpus: Sequence[Gpu], installed: str, installation: Installation) -> str:
+def advise_on_unused_gpus(gpus: Sequence[GraphicsCard], installed: str, installation: Installation) -> str:
     """Return what to do so that torch can use these cards, given the name of the build that cannot."""
     if not gpus:
         return f"no GPU is visible. If this machine has one, {advise_on_failing_driver()}"
@@ -115,7 +115,7 @@ def advise_on_failing_driver() -> str:
     )
 
 
-def find_gpus(pci_devices: Path = PCI_DEVICES) -> list[Gpu]:
+def find_gpus(pci_devices: Path = PCI_DEVICES) -> list[GraphicsCard]:
     """Return this machine's NVIDIA and AMD cards, including those that torch cannot use."""
     on_bus = [gpu for folder in sorted(pci_devices.glob("*")) if (gpu := _read_pci_device(folder))]
     if known := _ask_nvidia_driver():
@@ -123,7 +123,7 @@ def find_gpus(pci_devices: Path = PCI_DEVICES) -> list[Gpu]:
     return on_bus
 
 
-def _ask_nvidia_driver() -> list[Gpu]:
+def _ask_nvidia_driver() -> list[GraphicsCard]:
     import pynvml
 
     try:
@@ -132,20 +132,20 @@ def _ask_nvidia_driver() -> list[Gpu]:
         gpus = []
         for handle in map(pynvml.nvmlDeviceGetHandleByIndex, range(pynvml.nvmlDeviceGetCount())):
             major, minor = pynvml.nvmlDeviceGetCudaComputeCapability(handle)
-            gpus.append(Gpu("NVIDIA", str(pynvml.nvmlDeviceGetName(handle)), (major, minor), driver))
+            gpus.append(GraphicsCard("NVIDIA", str(pynvml.nvmlDeviceGetName(handle)), (major, minor), driver))
     except pynvml.NVMLError:
         return []
     return gpus
 
 
-def _read_pci_device(folder: Path) -> Gpu | None:
+def _read_pci_device(folder: Path) -> GraphicsCard | None:
     with suppress(OSError, ValueError):
         vendor = int((folder / "vendor").read_text(), 16)
         is_display = int((folder / "class").read_text(), 16) >> 16 == 0x03
         if is_display and vendor == 0x10DE:
-            return Gpu("NVIDIA", "NVIDIA GPU")
+            return GraphicsCard("NVIDIA", "NVIDIA GPU")
         if is_display and vendor == 0x1002 and int((folder / "mem_info_vram_total").read_text()) >= MIN_AMD_BYTES:
-            return Gpu("AMD", "AMD GPU")
+            return GraphicsCard("AMD", "AMD GPU")
     return None
 
 

@@ -14,7 +14,7 @@ import torch
 from peer.averaging.averager import IDLE_TIMEOUT_S
 from peer.averaging.exchange import Exchange
 from peer.averaging.pacing import BandwidthBudget
-from peer.averaging.protocol import MESSAGE_EVENTS, TABLE, Event, ExchangeProtocol, ExchangeState
+from peer.averaging.protocol import MESSAGE_EVENTS, TABLE, ExchangeEvent, ExchangeProtocol, ExchangeState
 from peer.net.memory_network import MemoryHub
 from peer.net.wire.peer_pb2 import Message, Outcome
 from peer.simulation.virtual_runtime import VirtualProcess
@@ -39,7 +39,7 @@ class ProtocolStep:
     """A state of an exchange and the event that is about to occur in it. `is_swapped` gives Ann less bandwidth."""
 
     state: ExchangeState
-    event: Event
+    event: ExchangeEvent
     is_swapped: bool = field(default=False, compare=False)
 
     def __str__(self) -> str:
@@ -47,13 +47,13 @@ class ProtocolStep:
 
 
 PROTOCOL_STEPS = (
-    *(ProtocolStep(*pair) for pair in TABLE if pair != (ExchangeState.COMMITTING, Event.ACK)),
+    *(ProtocolStep(*pair) for pair in TABLE if pair != (ExchangeState.COMMITTING, ExchangeEvent.ACK)),
     *(ProtocolStep(state, event, is_swapped=True) for state, event in TABLE if state is not ExchangeState.INITIATING),
 )
 
 LOST_BEFORE = {
-    ProtocolStep(ExchangeState.IN_DOUBT, Event.DONE): Event.DONE,
-    ProtocolStep(ExchangeState.IN_DOUBT, Event.ABORT): Event.COMMIT_SENT,
+    ProtocolStep(ExchangeState.IN_DOUBT, ExchangeEvent.DONE): ExchangeEvent.DONE,
+    ProtocolStep(ExchangeState.IN_DOUBT, ExchangeEvent.ABORT): ExchangeEvent.COMMIT_SENT,
 }
 """The message that must be dropped first, so that the initiator queries the outcome and receives this answer."""
 
@@ -185,21 +185,21 @@ class Scenario:
             return message
         self.exchanges[stream.owner], self._protocols[stream.owner] = exchange, exchange.protocol
         phase, event = exchange.protocol.state, _event(message, sending)
-        if event is Event.COMMIT_SENT:  # the phase changes before the message is sent
+        if event is ExchangeEvent.COMMIT_SENT:  # the phase changes before the message is sent
             phase = ExchangeState.INITIATING
         if (phase, event) == (self._step.state, self._step.event):
             return await self._inject(stream, message, sending)
         if self._prepared or not self._prepare(stream.owner, exchange.protocol.state, event, sending):
             return message
-        return await self._inject(stream, message, sending) if self._step.event is Event.LOST else None
+        return await self._inject(stream, message, sending) if self._step.event is ExchangeEvent.LOST else None
 
-    def _prepare(self, name: str, phase: ExchangeState, event: Event | None, sending: bool) -> bool:
+    def _prepare(self, name: str, phase: ExchangeState, event: ExchangeEvent | None, sending: bool) -> bool:
         """Force a step that exchanges do not normally reach; return False if it is too early."""
         if self._step in LOST_BEFORE:
             self._prepared = event is LOST_BEFORE[self._step]
-        elif phase is self._step.state and (event is Event.COMMIT_SENT or not sending):
-            self._prepared = self._step.event in (Event.LOST, Event.ABORT)
-        if self._prepared and self._step.event is Event.ABORT and self._step not in LOST_BEFORE:
+        elif phase is self._step.state and (event is ExchangeEvent.COMMIT_SENT or not sending):
+            self._prepared = self._step.event in (ExchangeEvent.LOST, ExchangeEvent.ABORT)
+        if self._prepared and self._step.event is ExchangeEvent.ABORT and self._step not in LOST_BEFORE:
             self.peers[_other(name)].averager.abandon()
         elif self._prepared:
             self._cut()
@@ -245,13 +245,13 @@ def _other(name: str) -> str:
     return PAIR[1 - PAIR.index(name)]
 
 
-def _event(message: Message, sending: bool) -> Event | None:
+def _event(message: Message, sending: bool) -> ExchangeEvent | None:
     """Return the protocol event that a message represents on this side of the stream."""
     body = message.WhichOneof("body") or ""
     if sending:
-        return Event.COMMIT_SENT if body == "commit" else None
+        return ExchangeEvent.COMMIT_SENT if body == "commit" else None
     if body == "outcome":
-        return Event.DONE if message.outcome.result == Outcome.APPLIED else Event.ABORT
+        return ExchangeEvent.DONE if message.outcome.result == Outcome.APPLIED else ExchangeEvent.ABORT
     return MESSAGE_EVENTS.get(body)
 
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from peer.averaging.catch_up import TRANSIT_SWEEPS, Gap, check_mixing
 from peer.errors import ProtocolError
-from peer.net.records.work_counter import WorkCounter
+from peer.membership.work_counter import WorkCounter
 from peer.net.wire.peer_pb2 import Mixing
 
 works = st.integers(0, 10**12)

@@ -23,7 +23,7 @@ from peer.averaging.delta import SlicedModel
 from peer.averaging.protocol import ExchangeState
 from peer.averaging.slices import MAX_PIECE
 from peer.errors import ProtocolError, Refusal
-from peer.net.records.token_count import partner_pull
+from peer.progress.token_count import partner_pull
 from peer.replica.state import Tensors
 from tests.support.tensors import Pair, dense, normal, squared_distance
 

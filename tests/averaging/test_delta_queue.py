@@ -16,8 +16,8 @@ from peer.averaging import delta as delta_module
 from peer.averaging.delta import Delta, SlicedModel
 from peer.averaging.score import SUSPICIOUS_SCORE, Effect
 from peer.net.memory_network import MemoryHub
-from peer.net.records.summary import Stage
 from peer.net.wire.peer_pb2 import Message
+from peer.progress.stage import Stage
 from peer.run.definition import ExchangeConfig
 from tests.averaging.exchange_peer import RUN, SHAPES, ExchangePeer, shared_weights, training, until
 from tests.averaging.faulty_stream import FaultyNetwork, FaultyStream

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from peer.averaging.protocol import Event, ExchangeState
+from peer.averaging.protocol import ExchangeEvent, ExchangeState
 from peer.net.memory_network import MemoryHub
 from tests.averaging.exchange_peer import ExchangePeer, training, until
 from tests.averaging.fault_scenario import (
@@ -25,11 +25,11 @@ from tests.averaging.fault_scenario import (
 from tests.averaging.faulty_stream import FaultyGrpcNetwork, FaultyNetwork
 
 GRPC_STEPS = [
-    ProtocolStep(ExchangeState.RESPONDING, Event.FRAME),
-    ProtocolStep(ExchangeState.INITIATING, Event.FRAME),
-    ProtocolStep(ExchangeState.RESPONDING, Event.COMMIT),
-    ProtocolStep(ExchangeState.COMMITTING, Event.DONE),
-    ProtocolStep(ExchangeState.IN_DOUBT, Event.DONE),
+    ProtocolStep(ExchangeState.RESPONDING, ExchangeEvent.FRAME),
+    ProtocolStep(ExchangeState.INITIATING, ExchangeEvent.FRAME),
+    ProtocolStep(ExchangeState.RESPONDING, ExchangeEvent.COMMIT),
+    ProtocolStep(ExchangeState.COMMITTING, ExchangeEvent.DONE),
+    ProtocolStep(ExchangeState.IN_DOUBT, ExchangeEvent.DONE),
 ]
 """Steps that are also distinguishable on a real network."""
 
@@ -54,7 +54,7 @@ async def test_fault_of_a_tcp_connection_is_atomic_and_peers_continue(tmp_path: 
 async def test_unreachable_step_is_an_error(tmp_path: Path) -> None:
     """Ensures that a new row of the state table is either tested or given a trigger in `Scenario`."""
     harm = await find_harm(
-        tmp_path, [ProtocolStep(ExchangeState.RESPONDING, Event.DONE)], FAULTS["reset"], FaultyNetwork
+        tmp_path, [ProtocolStep(ExchangeState.RESPONDING, ExchangeEvent.DONE)], FAULTS["reset"], FaultyNetwork
     )
     assert "responding, done was never reached" in str(harm)
 
@@ -62,9 +62,9 @@ async def test_unreachable_step_is_an_error(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("step", "fault"),
     [
-        (ProtocolStep(ExchangeState.INITIATING, Event.FRAME), Fault("stalled")),
-        (ProtocolStep(ExchangeState.RESPONDING, Event.FRAME), Fault("frozen", "other")),
-        (ProtocolStep(ExchangeState.COMMITTING, Event.DONE), Fault("killed", "other")),
+        (ProtocolStep(ExchangeState.INITIATING, ExchangeEvent.FRAME), Fault("stalled")),
+        (ProtocolStep(ExchangeState.RESPONDING, ExchangeEvent.FRAME), Fault("frozen", "other")),
+        (ProtocolStep(ExchangeState.COMMITTING, ExchangeEvent.DONE), Fault("killed", "other")),
     ],
     ids=str,
 )

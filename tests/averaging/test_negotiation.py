@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from peer.averaging.negotiation import MAX_COMPUTE_MS, check_answer, check_norm, check_offer, choose_slices
 from peer.net.records.summary import StateSummary
-from peer.net.records.validation import Validation
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Answer, Offer, Summary
+from peer.progress.validation import Validation
 
 OWN = StateSummary.from_wire(Summary(round=10, init_hash="same"))
 MAX_LAG = 3

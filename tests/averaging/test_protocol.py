@@ -15,7 +15,7 @@ from torch import Tensor
 
 from peer.averaging.codec import CODECS
 from peer.averaging.delta import Batch
-from peer.averaging.protocol import FINAL, TABLE, Event, ExchangeProtocol, ExchangeState
+from peer.averaging.protocol import FINAL, TABLE, ExchangeEvent, ExchangeProtocol, ExchangeState
 from peer.errors import ProtocolError, Refusal
 from peer.net.ledbat import MAX_FRAME_BYTES
 from peer.net.wire.peer_pb2 import Abort, Ack, Commit, Done, Frame, Message, Offer
@@ -108,12 +108,12 @@ def test_computation_stops_when_the_exchange_is_aborted() -> None:
 
 # ---------------------------------------------------------------- state table
 
-MESSAGES: dict[Event, Message] = {
-    Event.ACK: Message(ack=Ack(received_bytes=0)),
-    Event.COMMIT: Message(commit=Commit()),
-    Event.DONE: Message(done=Done()),
-    Event.ABORT: Message(abort=Abort(reason="stopping")),
-    Event.FRAME: Message(frame=Frame(payload=b"x")),
+MESSAGES: dict[ExchangeEvent, Message] = {
+    ExchangeEvent.ACK: Message(ack=Ack(received_bytes=0)),
+    ExchangeEvent.COMMIT: Message(commit=Commit()),
+    ExchangeEvent.DONE: Message(done=Done()),
+    ExchangeEvent.ABORT: Message(abort=Abort(reason="stopping")),
+    ExchangeEvent.FRAME: Message(frame=Frame(payload=b"x")),
 }
 
 
@@ -126,13 +126,13 @@ def exchange_in(phase: ExchangeState) -> ExchangeProtocol:
 
 @pytest.mark.parametrize("event", list(MESSAGES))
 @pytest.mark.parametrize("phase", list(ExchangeState))
-def test_a_message_that_the_table_does_not_allow_is_an_error(phase: ExchangeState, event: Event) -> None:
+def test_a_message_that_the_table_does_not_allow_is_an_error(phase: ExchangeState, event: ExchangeEvent) -> None:
     exchange = exchange_in(phase)
     if (phase, event) not in TABLE:
         with pytest.raises(ProtocolError, match="late" if phase in FINAL else "malformed"):
             exchange.receive(MESSAGES[event])
         assert exchange.state is phase
-    elif event not in (Event.FRAME, Event.COMMIT):  # their other conditions are tested below
+    elif event not in (ExchangeEvent.FRAME, ExchangeEvent.COMMIT):  # their other conditions are tested below
         exchange.receive(MESSAGES[event])
         assert exchange.state is TABLE[phase, event]
 

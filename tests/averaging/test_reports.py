@@ -7,8 +7,9 @@ import math
 import pytest
 
 from peer.averaging.reports import MIN_LAG_S, Report, median_report
-from peer.net.records.summary import Stage, StateSummary
+from peer.net.records.summary import StateSummary
 from peer.net.wire.peer_pb2 import Offer
+from peer.progress.stage import Stage
 
 
 def test_a_minority_cannot_move_the_median_report_beyond_the_others() -> None:

@@ -17,12 +17,12 @@ from peer.cli.compare import Bar
 from peer.errors import ConfigError
 from peer.simulation import results
 from peer.simulation.plots import CHARTS
-from peer.simulation.results import Outcome
+from peer.simulation.results import SimulationOutcome
 from tests.simulation.simulate_command import files, simulate, start, write_grid
 from tests.support.process_swarm import DEADLINE_S, Processes, children, gone
 
 
-def outcomes(folder: Path, label: str) -> list[Outcome]:
+def outcomes(folder: Path, label: str) -> list[SimulationOutcome]:
     return [results.read(path).outcome for path in (folder / "runs" / label).glob("*.json")]
 
 

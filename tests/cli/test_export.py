@@ -20,7 +20,7 @@ from peer.errors import ConfigError
 from peer.lm.daemon.run_data import pin_corpus
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, tokenizer
-from peer.net.records.validation import Validation
+from peer.progress.validation import Validation
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.state import State
 from peer.system.home import Home

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 import peer
 from peer.cli.main import group
 from peer.membership.quorum import Presence, Quorum
-from peer.net.records.summary import Stage
+from peer.progress.stage import Stage
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.run.amendment_store import AmendmentStore
 from peer.run.definition import Run

@@ -29,9 +29,9 @@ from peer.net.dht import RECORD_DOMAIN, open_record
 from peer.net.identity import Identity, issue_certificate, signer_of
 from peer.net.join_link import PREFIX, JoinLink
 from peer.net.records.summary import StateSummary
-from peer.net.records.token_count import partner_pull
 from peer.net.version import PROTOCOL
 from peer.net.wire import peer_pb2 as wire
+from peer.progress.token_count import partner_pull
 from peer.run.access import AccessList
 from peer.run.amendment import Amendment, signed_content
 from peer.run.amendment_store import AmendmentStore

@@ -10,7 +10,7 @@ from itertools import pairwise
 from typing import Literal, NamedTuple
 
 from peer.events import EventRecord
-from peer.net.records.work_counter import WorkCounter
+from peer.membership.work_counter import WorkCounter
 from peer.replica.checkpoints.history import CountJump
 from peer.run.amendment import Amendment
 from peer.system import runtime

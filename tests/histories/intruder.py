@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Literal, get_args
 
 import torch
 
-from peer.net.records.summary import Stage
-from peer.net.records.token_count import MIN_ROUNDS
 from peer.node.node import Node
+from peer.progress.stage import Stage
+from peer.progress.token_count import MIN_ROUNDS
 from peer.replica.checkpoints import checkpoint_list
 from peer.replica.state import copy_tensors
 from tests.histories.faults import Fault

@@ -8,12 +8,13 @@ from dataclasses import replace
 from unittest.mock import patch
 
 from peer.membership.quorum import Quorum
-from peer.net.records.fingerprint import Projection
-from peer.net.records.summary import Stage, StateSummary
+from peer.net.records.summary import StateSummary
 from peer.node import ending
 from peer.node.health import HealthMonitor
 from peer.node.node import Node
 from peer.node.verdict import Outcome, Verdict, has_agreed
+from peer.progress.fingerprint import Projection
+from peer.progress.stage import Stage
 from peer.replica import fingerprinting, replica
 from peer.replica.state import State, Tensors
 from peer.run.access import AccessList

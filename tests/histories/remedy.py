@@ -17,8 +17,8 @@ from peer.monitoring.run_report import build_report, gather_evidence
 from peer.net.memory_network import MemoryNetwork
 from peer.net.records.member import Member
 from peer.net.records.summary import CLEAR_MARGIN
-from peer.net.records.validation import with_margin
 from peer.organizing.rollback import deliver_order
+from peer.progress.validation import with_margin
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.checkpoints.checkpoint_list import CheckpointEntry
 from peer.replica.checkpoints.choice import checkpoint_rows

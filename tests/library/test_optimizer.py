@@ -18,7 +18,7 @@ from torch.testing import assert_close
 import peer
 from peer.monitoring.status import read_status
 from peer.net.memory_network import MemoryHub, MemoryNetwork
-from peer.node.health import Phase
+from peer.node.phase import Phase
 from peer.replica.checkpoints import checkpoint_list
 from peer.replica.weights_view import WeightsView
 from peer.system.home import Home

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from peer.membership.count_audit import CountAudit, Delay, Excess
-from peer.net.records.work_counter import WorkCounter
+from peer.membership.work_counter import WorkCounter
 
 STEP_S = 20.0
 DELAY_S = 360.0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from peer.membership.credits import Credit, count_credits
-from peer.net.records.work_counter import WorkCounter
+from peer.membership.work_counter import WorkCounter
 from peer.run.access import AccessList
 
 

@@ -9,11 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.membership.quorum import ABSENCE_S, MAX_VOTERS, Presence, Quorum, Result, count_votes, find_majority
+from peer.membership.quorum import ABSENCE_S, MAX_VOTERS, Presence, Quorum, QuorumResult, count_votes, find_majority
 from peer.net.dht_keys import key_of
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
-from peer.net.records.summary import Stage, StateSummary
+from peer.net.records.summary import StateSummary
+from peer.progress.stage import Stage
 
 
 def ballots(yes: int, no: int = 0, silent: int = 0) -> dict[str, bool | None]:
@@ -29,7 +30,7 @@ def records(names: Iterable[object], now_s: float, summary: StateSummary | None 
 def test_the_result_is_unknown_exactly_if_the_silent_members_could_change_it(yes: int, no: int, silent: int) -> None:
     could_be = {2 * (yes + more) > yes + no + silent for more in range(silent + 1)}
     vote = count_votes(ballots(yes, no, silent))
-    assert (vote.result is Result.UNKNOWN) == (len(could_be) == 2 or not yes + no + silent)
+    assert (vote.result is QuorumResult.UNKNOWN) == (len(could_be) == 2 or not yes + no + silent)
     assert len(vote.holders) == yes and vote.is_majority == (could_be == {True})
 
 
@@ -38,7 +39,7 @@ def test_the_reason_gives_the_counts() -> None:
     assert (
         count_votes(ballots(3, 1, 2), 90).reason == "3 of 6 members agree in a sample of about 90, and 2 did not answer"
     )
-    assert count_votes({}).result is Result.UNKNOWN
+    assert count_votes({}).result is QuorumResult.UNKNOWN
 
 
 @pytest.mark.parametrize("members", [70, 100, 1000])
@@ -55,8 +56,8 @@ def test_a_sample_rarely_takes_half_of_the_swarm_for_a_majority_and_rarely_misse
 
 def test_a_sample_that_holds_most_members_needs_no_margin() -> None:
     assert count_votes(ballots(5, 2), members=8).is_majority
-    assert count_votes(ballots(4, 0), members=8).result is Result.UNKNOWN
-    assert count_votes(ballots(0, 4), members=8).result is Result.NO
+    assert count_votes(ballots(4, 0), members=8).result is QuorumResult.UNKNOWN
+    assert count_votes(ballots(0, 4), members=8).result is QuorumResult.NO
 
 
 @given(st.lists(st.none() | st.integers(0, 2), max_size=9))

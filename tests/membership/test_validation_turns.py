@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from peer.membership.validation_turns import Turn, find_turn
-from peer.net.records.validation import Validation
+from peer.progress.validation import Validation
 from peer.replica.validator import VALIDATION_SHARE, Validator
 from peer.run.definition import Run
 from tests.support.manual_replica import ManualReplica

@@ -20,10 +20,10 @@ from peer.net.records.alarms import KINDS, decode_alarms, encode_alarms
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary
-from peer.net.records.validation import Validation
 from peer.net.version import Version
 from peer.net.wire.peer_pb2 import Message, Report
-from peer.node.report import MAX_REPORT_BYTES, Machine, PeerReport, fetch_report
+from peer.node.report import MAX_REPORT_BYTES, PeerReport, ServerResources, fetch_report
+from peer.progress.validation import Validation
 from peer.replica.checkpoints.history import CurvePoint, RunHistory
 from peer.run.access import AccessList
 from peer.run.amendment import Amendment, Rollback
@@ -138,7 +138,7 @@ NOW_S = 1e9
 ANN, SERVER = "n" * 32, SERVERS[0]
 ACCESS = AccessList(invited={ANN: "Ann", SERVER: "auxiliary"}, auxiliaries={SERVER: "/dns/example.org/tcp/7700/p2p/K"})
 TRAINING = Claims(tokens_per_s=5.0, state=StateSummary(tokens=500), has_own_data=False)
-MACHINE = Machine(free_bytes=10**10, disk_bytes=10**11, checkpoint_bytes=10**9, load=1.0, cores=4)
+MACHINE = ServerResources(free_bytes=10**10, disk_bytes=10**11, checkpoint_bytes=10**9, load=1.0, cores=4)
 
 
 def record(peer_id: str, claims: Claims = TRAINING, age_s: float = 0.0, version: Version | None = None) -> Member:

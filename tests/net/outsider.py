@@ -21,7 +21,7 @@ from peer.net import address_guard
 from peer.net.addresses import LOOPBACK, Zone, format_multiaddr, is_loopback, with_key
 from peer.net.base import dial_any
 from peer.net.dht import sign_record
-from peer.net.dialer import HEAD_START_S, Connection, Dialer
+from peer.net.dialer import HEAD_START_S, AuthenticatedChannel, Dialer
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.identity import Identity
 from peer.net.network import Endpoint, InternetNetwork
@@ -119,7 +119,7 @@ async def forward_to_names(machine: Machine, source: str) -> list[str]:
     eve = await machine.stranger(at(node, source), *places)
     transport = node._dht_transport
     for address in transport.addresses_of(eve.transport.public_key):
-        opening = transport.dialer.open_pipe(Connection(None, address, Zone.PUBLIC), [], Zone.MACHINE, True)
+        opening = transport.dialer.open_pipe(AuthenticatedChannel(None, address, Zone.PUBLIC), [], Zone.MACHINE, True)
         with suppress(Unreachable, TimeoutError):  # The service never answers.
             await asyncio.wait_for(opening, 1.0)
     return machine.dialed()

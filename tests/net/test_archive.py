@@ -11,7 +11,8 @@ from peer.net.dht import sign_record
 from peer.net.dht_time import DhtClock
 from peer.net.records.archive import MAX_FOUND, MAX_RECORDS, MAX_RECORDS_PER_RUN, RecordArchive
 from peer.net.records.member import Member
-from peer.net.records.summary import Stage, StateSummary
+from peer.net.records.summary import StateSummary
+from peer.progress.stage import Stage
 from peer.run.access import MAX_INVITED
 from tests.net.discovery import ME, OTHER, StartNode, local, record
 

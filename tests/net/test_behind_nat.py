@@ -15,7 +15,7 @@ from peer.errors import Unreachable
 from peer.net.addresses import LOOPBACK, Zone, parse_peer, with_key
 from peer.net.base import describe_overload
 from peer.net.client import ClientOptions, connect
-from peer.net.dialer import Connection
+from peer.net.dialer import AuthenticatedChannel
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.identity import Identity
 from peer.net.limits import RateLimits
@@ -193,7 +193,7 @@ async def test_a_gateway_leads_only_to_a_server_that_proves_its_key(start: Start
             with pytest.raises(Unreachable, match="cannot help"):
                 await eve._dht_transport.dialer._request_forward(public.addresses[0], target, is_last_hop=False)
         public._dht_transport.add_address(claimed)
-        connection = Connection(None, claimed, Zone.MACHINE)
+        connection = AuthenticatedChannel(None, claimed, Zone.MACHINE)
         with pytest.raises(Unreachable):
             await public._dht_transport.dialer.open_pipe(connection, [], Zone.MACHINE, is_last_hop=False)
         assert not public.relayed_bytes

@@ -21,11 +21,12 @@ from peer.net.dht import (
     sign_record,
 )
 from peer.net.identity import Identity
-from peer.net.records.fingerprint import SIZE, Fingerprint
-from peer.net.records.summary import Stage, StateSummary
-from peer.net.records.validation import Validation
+from peer.net.records.summary import StateSummary
 from peer.net.version import PROTOCOL, Version
 from peer.net.wire.peer_pb2 import Record, SignedRecord
+from peer.progress.fingerprint import SIZE, Fingerprint
+from peer.progress.stage import Stage
+from peer.progress.validation import Validation
 from tests.net.discovery import ME, OTHER
 
 PLACES = ("203.0.113.5:7700", "[2001:db8::5]:7700")

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from peer.errors import ProtocolError
 from peer.net.records.summary import StateSummary
-from peer.net.records.validation import Validation
 from peer.net.wire.peer_pb2 import Summary
+from peer.progress.validation import Validation
 
 
 @given(st.integers(0, 5000), st.floats(0, 9), st.sampled_from(["run", "other"]))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import peer
-from peer.net.records.validation import Validation
+from peer.progress.validation import Validation
 from peer.run.definition import ExchangeConfig
 from tests.node.worker import ROUND_S, RUN, Worker
 from tests.support.false_claims import claim

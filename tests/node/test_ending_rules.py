@@ -12,11 +12,12 @@ import peer
 from peer.membership.member_list import MemberList
 from peer.membership.quorum import ABSENCE_S
 from peer.net.memory_network import MemoryHub, MemoryNetwork
-from peer.net.records.fingerprint import SIZE, Fingerprint
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
-from peer.net.records.summary import Stage, StateSummary
+from peer.net.records.summary import StateSummary
 from peer.node.ending import MIN_PATIENCE_S
+from peer.progress.fingerprint import SIZE, Fingerprint
+from peer.progress.stage import Stage
 from peer.run.amendment import Amendment, Rollback
 from peer.system import runtime
 from tests.support.memory_swarm import MemorySwarm

@@ -11,10 +11,11 @@ import pytest
 import peer
 from peer.membership.member_list import MemberList
 from peer.net.memory_network import MemoryHub, MemoryNetwork
-from peer.net.records.fingerprint import MAX_DISTANCE, SIZE, Fingerprint
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
-from peer.net.records.summary import Stage, StateSummary
+from peer.net.records.summary import StateSummary
+from peer.progress.fingerprint import MAX_DISTANCE, SIZE, Fingerprint
+from peer.progress.stage import Stage
 from peer.run.access import AccessList
 from peer.run.amendment import Amendment, Rollback
 from tests.support.memory_swarm import MemorySwarm

@@ -10,11 +10,12 @@ import pytest
 
 import peer
 from peer.net.memory_network import MemoryNetwork
-from peer.net.records.fingerprint import MAX_DISTANCE
-from peer.net.records.summary import Stage, StateSummary
+from peer.net.records.summary import StateSummary
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Message, StateRequest
 from peer.node.ending import MIN_PATIENCE_S
+from peer.progress.fingerprint import MAX_DISTANCE
+from peer.progress.stage import Stage
 from peer.system import runtime
 from tests.support.memory_swarm import MemorySwarm
 from tests.support.script import Script, flatten

@@ -17,7 +17,7 @@ import peer
 from peer.monitoring.status import read_status
 from peer.net.base import Member, Serve
 from peer.net.memory_network import MemoryHub, MemoryNetwork
-from peer.node.health import Phase
+from peer.node.phase import Phase
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.system import runtime
 from peer.system.tasks import run_until

@@ -14,7 +14,7 @@ import pytest
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
 from peer.monitoring.status import fold
-from peer.net.records.validation import Validation
+from peer.progress.validation import Validation
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.state import State, all_finite
 from peer.run import organizer

@@ -10,11 +10,12 @@ from hypothesis import strategies as st
 
 from peer.membership.final_model import find_finishers
 from peer.membership.quorum import ABSENCE_S, Quorum
-from peer.net.records.fingerprint import SIZE, Fingerprint
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
-from peer.net.records.summary import Stage, StateSummary
+from peer.net.records.summary import StateSummary
 from peer.node.verdict import Outcome, Verdict, has_agreed, judge
+from peer.progress.fingerprint import SIZE, Fingerprint
+from peer.progress.stage import Stage
 
 ORIGIN = (0.0,) * SIZE
 

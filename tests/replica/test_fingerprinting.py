@@ -10,8 +10,9 @@ import torch
 from torch import Tensor
 
 from peer.errors import ProtocolError
-from peer.net.records.fingerprint import MAX_FROZEN_DISTANCE, Fingerprint
-from peer.net.records.summary import Stage, StateSummary
+from peer.net.records.summary import StateSummary
+from peer.progress.fingerprint import MAX_FROZEN_DISTANCE, Fingerprint
+from peer.progress.stage import Stage
 from peer.replica.fingerprinting import measure_fingerprint, project_normalized, project_parameters
 from peer.replica.state import State, Tensors
 

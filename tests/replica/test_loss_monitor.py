@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from peer.net.records.validation import Validation
+from peer.progress.validation import Validation
 from peer.replica.loss_monitor import TrainingMonitor, ValidationMonitor
 
 

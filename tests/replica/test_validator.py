@@ -1,4 +1,4 @@
-"""`peer.replica.validator` and `peer.net.records.validation`: the validation loss, its cost, and its alarms."""
+"""`peer.replica.validator` and `peer.progress.validation`: the validation loss, its cost, and its alarms."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from peer.errors import Cancelled
-from peer.net.records.validation import Validation
+from peer.progress.validation import Validation
 from peer.replica.loss_monitor import ValidationMonitor
 from peer.replica.validator import Validator
 from peer.run.definition import Run

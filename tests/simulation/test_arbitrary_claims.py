@@ -29,10 +29,10 @@ from peer.net.base import Serve, Stream
 from peer.net.dht import RECORD_DOMAIN, open_record, sign_record
 from peer.net.identity import Identity
 from peer.net.memory_network import MemoryHub, MemoryNetwork
-from peer.net.records import fingerprint
 from peer.net.records.member import Member
 from peer.net.wire import peer_pb2
 from peer.net.wire.peer_pb2 import Answer, Offer, Record, SignedRecord
+from peer.progress import fingerprint
 from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change, Links
 from peer.simulation.virtual_peers import World

@@ -18,7 +18,7 @@ from peer.simulation.network_model import (
     Change,
     Link,
     Links,
-    Presence,
+    OnlineTimes,
     allreduce_bytes,
     churn,
     churn_by_rate,
@@ -211,12 +211,12 @@ def test_trace_has_one_change_per_line(tmp_path: Path) -> None:
 def test_a_peer_whose_first_change_is_a_join_is_absent_at_the_start(tmp_path: Path) -> None:
     changes = trace(tmp_path, "5 2 join\n7 3 leave\n9 3 join")
     assert changes[0] == Change(0.0, 1, False)
-    presence = Presence(changes, 3)
+    presence = OnlineTimes(changes, 3)
     assert [presence.at(time_s) for time_s in (0, 5, 7, 9)] == [{0, 2}, {0, 1, 2}, {0, 1}, {0, 1, 2}]
 
 
 def test_peer_may_join_at_the_same_time_as_the_last_one_leaves(tmp_path: Path) -> None:
-    presence = Presence(trace(tmp_path, "0 1 join\n5 1 leave\n5 2 join", 2), 2)
+    presence = OnlineTimes(trace(tmp_path, "0 1 join\n5 1 leave\n5 2 join", 2), 2)
     assert [presence.at(time_s) for time_s in (0, 4, 5)] == [{0}, {0}, {1}]
 
 
@@ -278,7 +278,7 @@ def test_the_changes_between_two_times_turn_one_set_of_peers_into_the_other(
     seed: int, start_s: float, end_s: float
 ) -> None:
     start_s, end_s = sorted((start_s, end_s))
-    presence = Presence(churn_by_rate(0.3, 5, 10.0, 10, seed), 5)
+    presence = OnlineTimes(churn_by_rate(0.3, 5, 10.0, 10, seed), 5)
     present = set(presence.at(start_s))
     for change in presence.between(start_s, end_s):
         assert start_s < change.at_s <= end_s
@@ -287,12 +287,12 @@ def test_the_changes_between_two_times_turn_one_set_of_peers_into_the_other(
 
 
 def test_change_takes_effect_at_its_own_timestamp() -> None:
-    presence = Presence((Change(2.0, 0, False), Change(3.0, 0, True)), 2)
+    presence = OnlineTimes((Change(2.0, 0, False), Change(3.0, 0, True)), 2)
     assert [presence.at(time_s) for time_s in (0.0, 1.999, 2.0, 2.999, 3.0)] == [{0, 1}, {0, 1}, {1}, {1}, {0, 1}]
     assert presence.between(2.0, 3.0) == (Change(3.0, 0, True),)
     assert presence.between(0.0, 2.0) == (Change(2.0, 0, False),)
 
 
 def test_the_online_share_of_a_peer_counts_its_visits_until_the_end(tmp_path: Path) -> None:
-    presence = Presence(trace(tmp_path, "10 2 join\n20 3 leave\n30 2 leave\n90 2 join\n200 1 leave"), 3)
+    presence = OnlineTimes(trace(tmp_path, "10 2 join\n20 3 leave\n30 2 leave\n90 2 join\n200 1 leave"), 3)
     assert [presence.online_share(peer, 100.0) for peer in range(3)] == pytest.approx([1.0, 0.3, 0.2])

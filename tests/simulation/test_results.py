@@ -14,10 +14,10 @@ import pytest
 from peer.errors import ConfigError
 from peer.simulation.plots import scaling_figure
 from peer.simulation.results import (
-    Outcome,
     Point,
     Result,
     Row,
+    SimulationOutcome,
     measurements,
     read,
     row,
@@ -30,12 +30,12 @@ from peer.simulation.results import (
     write,
 )
 
-OUTCOME = Outcome("peerloom", 2, 10, 2.0, (2.0, 2.5), 0.01, 1000.0, 60.0, 800, 4000, 40.0, 2.0, True)
+OUTCOME = SimulationOutcome("peerloom", 2, 10, 2.0, (2.0, 2.5), 0.01, 1000.0, 60.0, 800, 4000, 40.0, 2.0, True)
 POINTS = tuple(Point(number, 20.0 * number, 0.0, None, 5.0 - number, (1.0,), 0.0) for number in range(1, 4))  # 4, 3, 2
 RESULT = Result({"peers": 2, "nested": {"a": None}}, 8000, POINTS, OUTCOME)
 
 
-def by_seed(outcomes: dict[int, Outcome]) -> dict[int, Result]:
+def by_seed(outcomes: dict[int, SimulationOutcome]) -> dict[int, Result]:
     return {seed: replace(RESULT, outcome=outcome) for seed, outcome in outcomes.items()}
 
 
@@ -125,7 +125,7 @@ def test_speedup_interpolates_between_the_best_baselines_of_the_same_model() -> 
                 {},
                 model_bytes,
                 (),
-                Outcome("ddp", peers, 1, loss, (loss,), 0.0, 0.0, seconds, 0, 0, 0.0, 1, True),
+                SimulationOutcome("ddp", peers, 1, loss, (loss,), 0.0, 0.0, seconds, 0, 0, 0.0, 1, True),
             )
         }
 

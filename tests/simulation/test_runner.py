@@ -15,8 +15,8 @@ from peer.lm.data.token_files import Corpus
 from peer.lm.training.evaluation import measure_losses
 from peer.simulation import results
 from peer.simulation.config import ALGORITHMS, Experiment, Grid, experiment
-from peer.simulation.results import Outcome, Point, Result
-from peer.simulation.runner import Job, Simulation, forecast, plan
+from peer.simulation.results import Point, Result, SimulationOutcome
+from peer.simulation.runner import GridJob, Simulation, forecast, plan
 from tests.simulation.simulate_command import TEXT
 from tests.simulation.tiny_world import CORPUS, CPU, make_experiment, timed, weights
 
@@ -29,7 +29,7 @@ def finished(experiment: Experiment) -> Iterator[Simulation]:
         yield simulation
 
 
-def outcome_of(experiment: Experiment) -> Outcome:
+def outcome_of(experiment: Experiment) -> SimulationOutcome:
     with Simulation(experiment, [CORPUS], CPU) as simulation:
         return simulation.run(lambda _: None).outcome
 
@@ -119,7 +119,7 @@ def test_links_and_churn_are_read_from_files(tmp_path: Path) -> None:
 # ---------------------------------------------------------------- jobs of a grid
 
 
-def job(folder: Path, **changes: object) -> Job:
+def job(folder: Path, **changes: object) -> GridJob:
     lines = "\n".join(f"{key} = {value}" for key, value in ({"rounds": 2} | changes).items())
     text = f'[[run]]\nlabel = "a"\nlinks = "lines.toml"\ndata = {{ corpus = "text.txt" }}\n{lines}\n'
     (folder / "grid.toml").write_text(text)
@@ -138,7 +138,9 @@ def folder(tmp_path: Path) -> Path:
 def test_only_a_complete_simulation_counts_as_done(folder: Path, rounds: int) -> None:
     found = job(folder)
     assert found.result() is None
-    outcome = Outcome("peerloom", 8, rounds, 2.0, (2.0,), 0.0, 10.0, 1.0, 0, 100, 1.0, 8.0, is_complete=rounds == 2)
+    outcome = SimulationOutcome(
+        "peerloom", 8, rounds, 2.0, (2.0,), 0.0, 10.0, 1.0, 0, 100, 1.0, 8.0, is_complete=rounds == 2
+    )
     result = Result({}, 100, (Point(rounds, 1.0, 10.0, 2.0, 2.0, (2.0,), 0.0),), outcome)
     results.write(found.file, result)
     assert job(folder).result() == (result if rounds == 2 else None)

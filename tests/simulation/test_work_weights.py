@@ -18,7 +18,7 @@ from peer.averaging.partners import MAX_PREFERENCE, PartnerTable, choose_partner
 from peer.events import EventRecord
 from peer.net.memory_network import Connection
 from peer.net.records.member import Member
-from peer.net.records.token_count import partner_pull
+from peer.progress.token_count import partner_pull
 from peer.run.definition import ExchangeConfig, OuterConfig
 from peer.simulation.network_model import Link, Links
 from tests.simulation.tiny_world import (

@@ -15,7 +15,7 @@ from peer.lm.manifest import Manifest
 from peer.replica.state import State, state_of
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.quantization import GROUP_ELEMENTS, dequantize, quantize, quantized_bytes
-from peer.statesync.state_file import Source, StateFile
+from peer.statesync.state_file import BlockSource, StateFile
 from tests.support.small_disk import flip_bit
 
 
@@ -57,7 +57,7 @@ def fill(path: Path, layout: BlockLayout, model: str = "model") -> StateFile:
     for index in reversed(range(len(layout.blocks))):
         payload = layout.encode(layout.read(sample_state(), index))
         assert len(payload) == layout.block_bytes[index]
-        file.write(index, layout.decode(index, payload), Source("ann", 2**64 - 1, index))
+        file.write(index, layout.decode(index, payload), BlockSource("ann", 2**64 - 1, index))
     return file
 
 

@@ -17,8 +17,8 @@ import torch
 
 from peer.errors import ConfigError
 from peer.net.memory_network import MemoryHub
-from peer.net.records.validation import Validation
 from peer.net.wire.peer_pb2 import Message
+from peer.progress.validation import Validation
 from peer.replica.state import hash_frozen
 from peer.run.access import AccessList
 from peer.run.amendment import Amendment, Rollback

@@ -9,8 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.net.records.fingerprint import SIZE, Fingerprint
-from peer.net.records.summary import Stage, StateSummary
+from peer.net.records.summary import StateSummary
+from peer.progress.fingerprint import SIZE, Fingerprint
+from peer.progress.stage import Stage
 from peer.run.access import AccessList
 from peer.run.amendment import Amendment, Rollback
 from peer.statesync.replacement import Losses, decide_replacement, find_challengers, find_later_round

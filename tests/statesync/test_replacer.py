@@ -12,10 +12,11 @@ import torch
 
 import peer
 from peer.events import Alarm, Event
-from peer.net.records.fingerprint import SIZE
-from peer.net.records.summary import Stage, StateSummary
-from peer.net.records.validation import Validation
-from peer.net.records.work_counter import WorkCounter
+from peer.membership.work_counter import WorkCounter
+from peer.net.records.summary import StateSummary
+from peer.progress.fingerprint import SIZE
+from peer.progress.stage import Stage
+from peer.progress.validation import Validation
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.checkpoints.checkpointer import Checkpointer
 from peer.replica.replica import Replica

@@ -15,9 +15,9 @@ import torch
 from peer.net.base import Stream
 from peer.net.memory_network import Connection, MemoryHub
 from peer.net.records.member import Member
-from peer.net.records.summary import Stage
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import BlockRequest, Message, StateRequest
+from peer.progress.stage import Stage
 from peer.replica.state import State, Tensors
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import MAX_TRIES, Download, Progress

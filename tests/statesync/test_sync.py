@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from peer.net.memory_network import MemoryHub
-from peer.net.records.summary import Stage
 from peer.net.wire.peer_pb2 import Message
+from peer.progress.stage import Stage
 from peer.statesync.server import MAX_JOINERS
 from tests.statesync.fake_donor import (
     LAG,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from peer.net.records.work_counter import WorkCounter
+from peer.membership.work_counter import WorkCounter
 from peer.replica.replica import Replica
 
 

@@ -12,7 +12,7 @@ from peer.lm.daemon.config import Config
 from peer.lm.daemon.setup import set_up_training
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.net.records.validation import Validation
+from peer.progress.validation import Validation
 from peer.replica.state import State, hash_model, state_of
 from peer.system.home import Home
 from tests.support.false_claims import counter_of

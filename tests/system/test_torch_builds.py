@@ -10,18 +10,25 @@ import pytest
 import torch
 
 from peer.system.installation import Installation
-from peer.system.torch_builds import CUDA_BUILDS, TORCH_VERSION, Gpu, advise_on_unused_gpus, choose_build, find_gpus
+from peer.system.torch_builds import (
+    CUDA_BUILDS,
+    TORCH_VERSION,
+    GraphicsCard,
+    advise_on_unused_gpus,
+    choose_build,
+    find_gpus,
+)
 from tests.support.markdown import ROOT
 from tests.support.second_device.machines import MACHINES
 from tests.support.second_device.nvml import StandInNvml
 
 # Capabilities are from developer.nvidia.com/cuda-gpus.
-GTX_780 = Gpu("NVIDIA", "GTX 780", (3, 5), 470)
-GTX_1080 = Gpu("NVIDIA", "GTX 1080", (6, 1), 580)
-RTX_3060 = Gpu("NVIDIA", "RTX 3060", (8, 6), 580)
-RTX_5090 = Gpu("NVIDIA", "RTX 5090", (12, 0), 580)
-NO_DRIVER = Gpu("NVIDIA", "NVIDIA GPU")
-RADEON = Gpu("AMD", "AMD GPU")
+GTX_780 = GraphicsCard("NVIDIA", "GTX 780", (3, 5), 470)
+GTX_1080 = GraphicsCard("NVIDIA", "GTX 1080", (6, 1), 580)
+RTX_3060 = GraphicsCard("NVIDIA", "RTX 3060", (8, 6), 580)
+RTX_5090 = GraphicsCard("NVIDIA", "RTX 5090", (12, 0), 580)
+NO_DRIVER = GraphicsCard("NVIDIA", "NVIDIA GPU")
+RADEON = GraphicsCard("AMD", "AMD GPU")
 
 
 @pytest.mark.parametrize(
@@ -44,7 +51,7 @@ RADEON = Gpu("AMD", "AMD GPU")
         ([GTX_780, RADEON], "rocm7.2"),
     ],
 )
-def test_the_build_suits_the_cards_and_the_driver(gpus: list[Gpu], build: str) -> None:
+def test_the_build_suits_the_cards_and_the_driver(gpus: list[GraphicsCard], build: str) -> None:
     assert choose_build(gpus) == build
 
 
@@ -69,7 +76,9 @@ def test_the_builds_are_those_of_the_pinned_torch() -> None:
         (GTX_780, "cu130", set()),
     ],
 )
-def test_the_advice_has_the_steps_that_are_needed_and_no_others(gpu: Gpu, installed: str, steps: set[str]) -> None:
+def test_the_advice_has_the_steps_that_are_needed_and_no_others(
+    gpu: GraphicsCard, installed: str, steps: set[str]
+) -> None:
     advice = advise_on_unused_gpus([gpu], installed, Installation("pip install"))
     known = ("+cu126", "+cu130", "+rocm7.2", "+cpu", "version 525", "version 580", "nvidia-smi", "usermod")
     assert {step for step in known if step in advice} == steps
@@ -92,4 +101,4 @@ def test_cards_are_found_without_a_driver_and_integrated_ones_are_ignored(
     monkeypatch.setitem(sys.modules, "pynvml", StandInNvml(MACHINES["amd"]))
     assert find_gpus(tmp_path) == [NO_DRIVER, RADEON]
     monkeypatch.setitem(sys.modules, "pynvml", StandInNvml(MACHINES["two-t4"]))
-    assert find_gpus(tmp_path) == [*[Gpu("NVIDIA", "Tesla T4", (7, 5), 580)] * 2, RADEON]
+    assert find_gpus(tmp_path) == [*[GraphicsCard("NVIDIA", "Tesla T4", (7, 5), 580)] * 2, RADEON]

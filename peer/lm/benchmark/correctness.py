@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from peer.averaging.delta import Delta, SlicedModel
-from peer.lm.benchmark.results import Result, compare
+from peer.lm.benchmark.results import CheckResult, compare
 from peer.lm.benchmark.training import TIMEOUT_S, demo_run, train_alone
 from peer.lm.device import Backend
 from peer.lm.manifest import Manifest
@@ -53,49 +53,51 @@ LOSS_SCALE = 1024.0
 DETECTION_S = 60.0
 
 
-def check_gradient(backend: Backend, folder: Path) -> Result:
+def check_gradient(backend: Backend, folder: Path) -> CheckResult:
     """Compare a gradient of a small model with the one that the CPU computes in float32."""
     return _compare_gradients(demo_run(), backend)
 
 
-def check_preset_gradient(model: str, backend: Backend, folder: Path) -> Result:
+def check_preset_gradient(model: str, backend: Backend, folder: Path) -> CheckResult:
     """Do the same for one layer of a preset, whose sizes select other kernels and the chunked loss."""
     run = Manifest.preset(model)
     layers = "n_layer" if "n_layer" in run.config else "num_hidden_layers"
     return _compare_gradients(replace(run, config=run.config | {layers: 1}, data=replace(run.data, batch=2)), backend)
 
 
-def _compare_gradients(run: Manifest, backend: Backend) -> Result:
+def _compare_gradients(run: Manifest, backend: Backend) -> CheckResult:
     expected = _gradient(_build_accumulator(run, Backend(CPU)), run)
     accumulator = _build_accumulator(run, backend)
     found = _gradient(accumulator, run)
     if backend.compiled and not accumulator.is_compiled:
-        return Result("fail", "torch.compile has failed, so training would be slower; see the message above")
+        return CheckResult("fail", "torch.compile has failed, so training would be slower; see the message above")
     return compare("relative error", _distance(found, expected), MAX_GRADIENT_ERROR[backend.dtype])
 
 
-def check_optimizer(name: str, backend: Backend, folder: Path) -> Result:
+def check_optimizer(name: str, backend: Backend, folder: Path) -> CheckResult:
     """Compare some inner steps and an outer step with those of the CPU, given the same gradients."""
     error = _distance(_update(name, backend.device), _update(name, CPU))
     return compare("relative error", error, MAX_UPDATE_ERROR[name])
 
 
-def check_offloading(backend: Backend, folder: Path) -> Result:
+def check_offloading(backend: Backend, folder: Path) -> CheckResult:
     """Check that offloading the optimizers' state does not change their result. Muon uses AdamW for the embeddings."""
     update = partial(_update, "muon", backend.device)
     return compare("relative difference", _distance(update(is_offloaded=True), update()), 0.0)
 
 
-def check_codec(is_one_bit: bool, backend: Backend, folder: Path) -> Result:
+def check_codec(is_one_bit: bool, backend: Backend, folder: Path) -> CheckResult:
     """Average with a model on the CPU during training, in both roles."""
     with train_alone(demo_run(), backend, folder) as peer:
         errors = [peer.train_during(partial(_exchange, role, is_one_bit)) for role in (True, False) * STEPS]
     left = compare("distance left", float(np.max([each for each, _ in errors])), MAX_DISTANCE_LEFT[is_one_bit])
     decoding = compare("decoding error", float(np.max([each for _, each in errors])), MAX_DECODING_ERROR)
-    return Result("pass" if left.status == decoding.status == "pass" else "fail", f"{left.detail}, {decoding.detail}")
+    return CheckResult(
+        "pass" if left.status == decoding.status == "pass" else "fail", f"{left.detail}, {decoding.detail}"
+    )
 
 
-def check_codec_sizes(model: str, is_one_bit: bool, backend: Backend, folder: Path) -> Result:
+def check_codec_sizes(model: str, is_one_bit: bool, backend: Backend, folder: Path) -> CheckResult:
     """Encode a slice of a preset on the device and decode it on the CPU, and the reverse. FFT kernels vary by size."""
     run = Manifest.preset(model)
     shapes = shapes_of(trained_parameters(run.build_on_meta()))
@@ -115,7 +117,7 @@ def check_codec_sizes(model: str, is_one_bit: bool, backend: Backend, folder: Pa
     return compare("distance left", float(np.max(errors)), MAX_DISTANCE_LEFT[is_one_bit])
 
 
-def check_resuming(backend: Backend, folder: Path) -> Result:
+def check_resuming(backend: Backend, folder: Path) -> CheckResult:
     """Check that a peer continues from its checkpoint as if it had not left."""
 
     def train(home: Path, *visits: int) -> Tensor:
@@ -131,11 +133,11 @@ def check_resuming(backend: Backend, folder: Path) -> Result:
     return compare("relative difference", error, MAX_UPDATE_ERROR["muon"])  # GPU kernels are not deterministic.
 
 
-def check_out_of_memory(backend: Backend, folder: Path) -> Result:
+def check_out_of_memory(backend: Backend, folder: Path) -> CheckResult:
     """Compute a gradient with sufficient memory, and with so little that only the allocator's limit is exceeded."""
     device = backend.device
     if device.type != "cuda":
-        return Result("skipped", "only the memory of an NVIDIA or AMD GPU can be limited")
+        return CheckResult("skipped", "only the memory of an NVIDIA or AMD GPU can be limited")
     run = demo_run()
     run = replace(run, data=replace(run.data, batch=128))
     # Without `plan_memory`, the lack of memory is not foreseen.
@@ -154,15 +156,15 @@ def check_out_of_memory(backend: Backend, folder: Path) -> Result:
     error = _distance(_gradient(accumulator, run), expected)
     del ballast
     if accumulator.micro_batch == micro_batch:
-        return Result("fail", "the step did not run out of memory, so a large model may spill into RAM")
+        return CheckResult("fail", "the step did not run out of memory, so a large model may spill into RAM")
     what = f"micro-batch {accumulator.micro_batch} instead of {micro_batch}, relative error"
     return compare(what, error, MAX_GRADIENT_ERROR[backend.dtype])
 
 
-def check_yielding(backend: Backend, folder: Path) -> Result:
+def check_yielding(backend: Backend, folder: Path) -> CheckResult:
     """Check that another program on the GPU is noticed, so that a daemon would pause."""
     if (usage := gpu_usage.open_gpu(str(backend.device))) is None:
-        return Result("skipped", "detecting other programs requires NVIDIA's driver")
+        return CheckResult("skipped", "detecting other programs requires NVIDIA's driver")
     program = (
         f"import time, torch\nx = torch.ones(4096, 4096, device='{backend.device}')\n"
         f"end = time.time() + {2 * DETECTION_S}\nwhile time.time() < end: float((x @ x)[0, 0])"
@@ -174,7 +176,9 @@ def check_yielding(backend: Backend, folder: Path) -> Result:
     try:
         while usage.other_process(time.time()) is None:
             if time.monotonic() - began_s > DETECTION_S:
-                return Result("measured", "not noticed, as is usual in a container; a daemon would not pause for games")
+                return CheckResult(
+                    "measured", "not noticed, as is usual in a container; a daemon would not pause for games"
+                )
             time.sleep(1.0)
     finally:
         os.kill(pid, signal.SIGKILL)

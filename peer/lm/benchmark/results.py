@@ -12,7 +12,7 @@ _PERSONAL = re.compile(r"(?<![\w)])~?(/[^\s'\"/]+){2,}|\b\d{1,3}(\.\d{1,3}){3}\b
 
 
 @dataclass(frozen=True)
-class Result:
+class CheckResult:
     """The result of one check.
 
     Attributes:
@@ -25,12 +25,12 @@ class Result:
     detail: str
 
 
-def compare(what: str, value: float, limit: float) -> Result:
+def compare(what: str, value: float, limit: float) -> CheckResult:
     """Return a result that passes if `value` is at most `limit`. NaN fails."""
-    return Result("pass" if value <= limit else "fail", f"{what} {value:.2g} (limit {limit:g})")
+    return CheckResult("pass" if value <= limit else "fail", f"{what} {value:.2g} (limit {limit:g})")
 
 
-def write_report(machine: Mapping[str, str], results: Sequence[tuple[str, Result]]) -> str:
+def write_report(machine: Mapping[str, str], results: Sequence[tuple[str, CheckResult]]) -> str:
     """Return a report in Markdown that contains no path, address or key."""
     failures = sum(result.status == "fail" for _, result in results)
     lines = [f"### peer benchmark: {f'{failures} FAILED' if failures else 'passed'}", ""]

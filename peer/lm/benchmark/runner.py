@@ -20,14 +20,14 @@ import torch
 from peer import __version__
 from peer.errors import ConfigError
 from peer.lm.benchmark import correctness, speed
-from peer.lm.benchmark.results import Result
+from peer.lm.benchmark.results import CheckResult
 from peer.lm.benchmark.swarm import check_swarm
 from peer.lm.device import DTYPES, Backend, choose_backend, unused_gpu_warning
 from peer.system.progress import activity
 from peer.system.subprocesses import core_count, worker_pool
 from peer.system.units import size
 
-Check = Callable[[Path], Result]
+Check = Callable[[Path], CheckResult]
 """A picklable function that is given a folder that does not exist yet."""
 
 MODELS = ("gpt-125m", "gpt-350m")
@@ -113,7 +113,7 @@ def _choose_second(first: Backend) -> Backend:
     return choose_backend(f"cuda:{((first.device.index or 0) + 1) % count}", compiled=False)
 
 
-def run_checks(checks: list[tuple[str, Check]], folder: Path) -> Iterator[tuple[str, Result]]:
+def run_checks(checks: list[tuple[str, Check]], folder: Path) -> Iterator[tuple[str, CheckResult]]:
     """Yield the result of each check.
 
     The checks run in a child process. It is replaced after a failure, because a GPU error breaks all later calls.
@@ -127,13 +127,13 @@ def run_checks(checks: list[tuple[str, Check]], folder: Path) -> Iterator[tuple[
                     with activity(f"running check {len(checks) - len(remaining)} of {len(checks)}: {name}"):
                         result = pool.submit(run_check, check, folder / str(len(remaining))).result()
                 except BrokenProcessPool:
-                    result = Result("fail", "the process has crashed or timed out; see its output above")
+                    result = CheckResult("fail", "the process has crashed or timed out; see its output above")
                 yield name, result
                 if result.status == "fail":
                     break
 
 
-def run_check(check: Check, folder: Path) -> Result:
+def run_check(check: Check, folder: Path) -> CheckResult:
     """Return the result of a check, which fails if it raises an exception. The process exits if the check hangs."""
     logging.getLogger("peer").setLevel(logging.WARNING)
     faulthandler.dump_traceback_later(CHECK_TIMEOUT_S, exit=True)
@@ -141,7 +141,7 @@ def run_check(check: Check, folder: Path) -> Result:
         return check(folder)
     except Exception as error:  # noqa: BLE001  the remaining checks should still run
         traceback.print_exc()
-        return Result("fail", f"{type(error).__name__}: {error}".partition("\n")[0])
+        return CheckResult("fail", f"{type(error).__name__}: {error}".partition("\n")[0])
     finally:
         faulthandler.cancel_dump_traceback_later()
         shutil.rmtree(folder, ignore_errors=True)

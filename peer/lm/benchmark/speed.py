@@ -12,7 +12,7 @@ import torch
 
 from peer.averaging.delta import Delta, SlicedModel
 from peer.errors import ConfigError
-from peer.lm.benchmark.results import Result, compare
+from peer.lm.benchmark.results import CheckResult, compare
 from peer.lm.benchmark.training import TIMEOUT_S, train_alone
 from peer.lm.device import Backend
 from peer.lm.manifest import Manifest
@@ -32,7 +32,7 @@ MAX_EXCHANGE_PERCENT = 5.0
 """Largest share of a GPU's time that exchanges may take at `UPLOAD_BITS_PER_S`. The goal is 1%."""
 
 
-def measure_training(model: str, backend: Backend, folder: Path) -> Result:
+def measure_training(model: str, backend: Backend, folder: Path) -> CheckResult:
     """Measure a preset's throughput, also relative to that of a large matrix product."""
     run = Manifest.preset(model).with_bundled_text()
     device = backend.device
@@ -48,24 +48,24 @@ def measure_training(model: str, backend: Backend, folder: Path) -> Result:
     except ConfigError as error:
         if "memory" not in str(error):
             raise
-        return Result("skipped", str(error))
+        return CheckResult("skipped", str(error))
     details = [f"{tokens_per_s:,.0f} tokens/s", f"micro-batch {micro_batch}"]
     if device.type == "cuda":
         details.append(f"{size(torch.cuda.max_memory_allocated(device))} of GPU memory")
     details += ["with offloading"] * is_offloaded
     # Six operations per parameter and token (Kaplan et al., arXiv:2001.08361, section 2.1).
     details.append(f"{6 * parameters * tokens_per_s / _matrix_flops(backend):.0%} of a matrix product's FLOP/s")
-    return Result("measured", ", ".join(details))
+    return CheckResult("measured", ", ".join(details))
 
 
-def measure_exchanges(model: str, backend: Backend, folder: Path) -> Result:
+def measure_exchanges(model: str, backend: Backend, folder: Path) -> CheckResult:
     """Measure how much training slows down while slices are exchanged. A daemon on a CPU limits that share itself."""
     with train_alone(Manifest.preset(model).with_bundled_text(), backend, folder) as peer:
         percent = 100 * peer.train_during(_measure_exchange_share)
         peer.replica.discard_weights()
     what = f"filling an uplink of {rate(UPLOAD_BITS_PER_S)} takes this percentage of the training time:"
     if backend.device.type == "cpu":
-        return Result("measured", f"{what} {percent:.0f} (on a CPU, a peer limits its exchanges)")
+        return CheckResult("measured", f"{what} {percent:.0f} (on a CPU, a peer limits its exchanges)")
     return compare(what, percent, MAX_EXCHANGE_PERCENT)
 
 

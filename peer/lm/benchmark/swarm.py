@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import torch
 
-from peer.lm.benchmark.results import Result
+from peer.lm.benchmark.results import CheckResult
 from peer.lm.benchmark.training import TIMEOUT_S, build_trainer, demo_run, join
 from peer.lm.daemon.local_swarm import heldout_tokens
 from peer.lm.device import Backend
@@ -59,7 +59,7 @@ class Lockstep:
         self._partner.send_bytes(b"done")
 
 
-def check_swarm(backends: Sequence[Backend], folder: Path) -> Result:
+def check_swarm(backends: Sequence[Backend], folder: Path) -> CheckResult:
     """Train with one peer on each of two backends. The second joins after one round, and downloads the state."""
     processes = len(backends)
     one, other = Pipe()
@@ -75,7 +75,7 @@ def check_swarm(backends: Sequence[Backend], folder: Path) -> Result:
     losses = " and ".join(f"{each.loss:.3f}" for each in endings)
     detail = f"validation loss {losses} (band {low} to {high}) after {endings[0].exchanges} exchanges"
     found = [problem for problem, is_present in problems.items() if is_present]
-    return Result("fail" if found else "pass", "; ".join([*found, detail]))
+    return CheckResult("fail" if found else "pass", "; ".join([*found, detail]))
 
 
 def _train(backend: Backend, folder: Path, first: Path | None, lockstep: Lockstep) -> _Ending:

@@ -21,8 +21,8 @@ from peer.lm.data import source
 from peer.lm.models import hub
 from peer.lm.optim.config import OptimizerName
 from peer.net.addresses import parse_listen
-from peer.net.records.token_count import MAX_TOKENS
 from peer.node.config import SwarmConfig
+from peer.progress.token_count import MAX_TOKENS
 from peer.run.amendment import MAX_LR, MIN_LR
 from peer.system import files, toml, units
 from peer.system.home import HOME, Home

@@ -23,7 +23,7 @@ from peer.lm.models.tokenizer import Tokenizer
 from peer.lm.training.evaluation import count_sampled_windows, general_sample, read_training_sample
 from peer.lm.training.trainer import Trainer
 from peer.net.records.summary import CLEAR_MARGIN
-from peer.net.records.validation import with_margin
+from peer.progress.validation import with_margin
 from peer.system import files
 from peer.system.progress import activity
 

@@ -122,7 +122,7 @@ class LocalPeer:
 
 
 @dataclass(frozen=True)
-class Report:
+class LocalSwarmReport:
     """Results of a local swarm.
 
     Attributes:
@@ -150,7 +150,7 @@ def run_swarm(
     on_poll: Callable[[Sequence[LocalPeer]], None] = lambda peers: None,
     init: Path | None = None,
     device: str = "auto",
-) -> Report:
+) -> LocalSwarmReport:
     """Train a model with several local daemons and evaluate the result. Ctrl-C ends the training early.
 
     No child process outlives this call, even if this process is killed.
@@ -201,7 +201,7 @@ def run_swarm(
             failures.append(f"{peer.name} failed with exit status {status}{peer.child.log_tail()}")
     torch.set_num_threads(threads)  # Limit the thread count, because using all cores is much slower on a busy machine.
     with activity("evaluating the peers' models"):
-        return Report(started, measure_losses(run, heldout, _weights(run, started), chosen, init), failures)
+        return LocalSwarmReport(started, measure_losses(run, heldout, _weights(run, started), chosen, init), failures)
 
 
 def heldout_tokens(run: Manifest) -> Tokens:

@@ -12,7 +12,7 @@ import numpy as np
 from peer.errors import Cancelled
 from peer.lm.data.retries import Outage, SourceUnavailable, backoff_s, waiting
 from peer.lm.data.sampler import DataCursor, Ints, Tokens, never
-from peer.lm.data.streaming import Documents, Window
+from peer.lm.data.streaming import Documents, TokenWindow
 from peer.system import memory, runtime
 
 REMOTE_AHEAD_S = 600.0
@@ -118,7 +118,7 @@ class _Buffer:
     def __init__(self, documents: Documents, shard: int, place: DataCursor) -> None:
         self._shard = shard
         self._start = place
-        self._windows = deque[Window]()
+        self._windows = deque[TokenWindow]()
         self._peeked = 0  # The first windows, which the latest read has returned.
         self._needed = self._ahead = 0
         self._max_bytes = MAX_MEMORY_SHARE * memory.installed_bytes()
@@ -146,7 +146,7 @@ class _Buffer:
             self._peeked = 0
             return consumed
 
-    def peek(self, count: int, ahead: int, timeout_s: float, given_up: Callable[[], bool]) -> list[Window]:
+    def peek(self, count: int, ahead: int, timeout_s: float, given_up: Callable[[], bool]) -> list[TokenWindow]:
         """Return up to ``count`` windows as `Prefetcher.read` does, and let the thread read ``ahead`` further ones."""
         with self._changed:
             self._needed = count
@@ -194,11 +194,13 @@ class _Buffer:
                         self._changed.notify_all()
                     return
 
-    def _append(self, window: Window) -> bool:
+    def _append(self, window: TokenWindow) -> bool:
         """Add a window, wait until there is room for another one, and return whether the buffer is still open."""
         max_ahead = self._max_bytes // (window.tokens.nbytes + _WINDOW_OVERHEAD_BYTES)
         with self._changed:
-            self._windows.append(Window(window.tokens.copy(), window.place))  # A view would keep its whole document.
+            self._windows.append(
+                TokenWindow(window.tokens.copy(), window.place)
+            )  # A view would keep its whole document.
             self._outage = ""
             self._changed.notify_all()
             self._changed.wait_for(

@@ -55,7 +55,7 @@ class Cursor:
         return Cursor(shard, {name: DataCursor(place.epoch) for name, place in self.places.items()}, self.owed)
 
 
-class ShardSampler:
+class ShardPartition:
     """Partitions ``range(count)`` into one group per shard, using a seeded permutation.
 
     In each epoch, a permutation assigns one group to each shard, so the shards are disjoint within an epoch. A group is
@@ -141,7 +141,7 @@ class Sequences:
         self._vocabulary_size = vocabulary_size
         counts = [max(0, len(row) - 1) // sequence_length for row in self._rows]
         self._firsts = np.cumsum([0, *counts])  # index of the first window of each row
-        self._sampler = ShardSampler(sum(counts), shards, seed)
+        self._sampler = ShardPartition(sum(counts), shards, seed)
         if not any(counts):
             raise ConfigError(
                 f"the training data is shorter than one sequence of {sequence_length} tokens; use more text"

@@ -16,7 +16,7 @@ from peer.errors import ConfigError
 from peer.lm.data.formats import READ_ERRORS, RowFilter, Unit, refusing_malformed
 from peer.lm.data.retries import FileUnavailable, SourceUnavailable
 from peer.lm.data.row_count import RowCount, kept_share
-from peer.lm.data.sampler import DataCursor, ShardSampler, Tokens, batches_by_size
+from peer.lm.data.sampler import DataCursor, ShardPartition, Tokens, batches_by_size
 from peer.lm.data.source import MalformedFile
 from peer.lm.models.chat import Conversation
 from peer.lm.models.packing import has_conversations, pack, pack_array
@@ -41,7 +41,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class Window:
+class TokenWindow:
     """A window of sequence_length + 1 tokens, together with the position at which the next window starts."""
 
     tokens: Tokens
@@ -55,7 +55,7 @@ class Documents:
     source if it ``is_local``, and otherwise from its beginning, which takes fewer downloads. Skipped rows are logged
     as they are read, unless it ``is_quiet``.
 
-    `ShardSampler` distributes the units over the shards. If there are fewer units than shards, each unit is split into
+    `ShardPartition` assigns the units to the shards. If there are fewer units than shards, each unit is split into
     parts, and its rows are assigned to the parts in round-robin order. A shard's documents are concatenated, with an
     end-of-text token after each document. The result is split into windows of sequence_length + 1 tokens, with an
     overlap of one token between consecutive windows. Whether a document is held out depends on a hash of its text, so
@@ -97,25 +97,25 @@ class Documents:
             raise ConfigError(f"data '{self.name}' is empty; use other data")
         return self._units
 
-    def windows(self, shard: int, place: DataCursor) -> Iterator[Window]:
+    def windows(self, shard: int, place: DataCursor) -> Iterator[TokenWindow]:
         """Yield a shard's windows indefinitely, starting at ``place``."""
         pending, documents = np.empty(0, self._tokenizer.dtype), self._tokens(shard, place)
         for at, tokens in documents:
             if has_conversations(tokens):
                 packed = pack(self._report_long(itertools.chain([(at, tokens)], documents)), self.length)
-                yield from (Window(window, following) for window, following in packed if following is not None)
+                yield from (TokenWindow(window, following) for window, following in packed if following is not None)
                 return
             consumed = place.token if at == replace(place, token=0) else 0
             pending = np.concatenate([pending, tokens[consumed:]])
             while len(pending) > self.length:
                 window, pending = pending[: self.length + 1], pending[self.length :]
-                yield Window(window, replace(at, token=len(tokens) - len(pending)))
+                yield TokenWindow(window, replace(at, token=len(tokens) - len(pending)))
 
     def texts(self, shard: int, place: DataCursor) -> Iterator[tuple[DataCursor, str]]:
         """Yield a shard's training documents and their positions, starting at ``place``."""
         units = self.units()
         parts = -(-min(self._shards, MAX_PARTS) // len(units))
-        sampler = ShardSampler(len(units) * parts, self._shards, self._seed)
+        sampler = ShardPartition(len(units) * parts, self._shards, self._seed)
         epoch = place.epoch
         done = place.unit
         row = place.row

@@ -13,7 +13,7 @@ from peer.monitoring.status import TRAINING_STATES, read_status
 from peer.net.base import Network
 from peer.net.client import ClientOptions, client_session
 from peer.net.records.liveness import is_fresh
-from peer.net.records.summary import Standing
+from peer.progress.stage import Standing
 from peer.replica.checkpoints import checkpoint
 from peer.replica.checkpoints.checkpoint import LoadedCheckpoint
 from peer.run.access import ORGANIZER

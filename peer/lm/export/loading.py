@@ -20,7 +20,8 @@ from peer.lm.models import adapter_files, causal_lm, configs, hub
 from peer.lm.models.tokenizer import Tokenizer
 from peer.membership.credits import count_credits
 from peer.membership.final_model import QUORUM_KEY, SUCCESS_KEY, find_standing
-from peer.net.records.summary import Stage, Standing, StateSummary
+from peer.net.records.summary import StateSummary
+from peer.progress.stage import Stage, Standing
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.checkpoints.checkpoint import LoadedCheckpoint
 from peer.run.amendment_store import AmendmentStore

@@ -6,8 +6,9 @@ import math
 from dataclasses import dataclass, field
 
 from peer.membership.credits import Credit
-from peer.net.records.summary import CLEAR_MARGIN, Standing
-from peer.net.records.validation import Validation, with_margin
+from peer.net.records.summary import CLEAR_MARGIN
+from peer.progress.stage import Standing
+from peer.progress.validation import Validation, with_margin
 from peer.replica.state import Tensors
 from peer.run.amendment import Amendment
 
@@ -16,7 +17,7 @@ MIN_IMPROVEMENT = 0.001
 
 
 @dataclass(frozen=True)
-class Measurement:
+class MeasuredLoss:
     """A validation loss that was measured on this machine, in nats per token.
 
     Attributes:
@@ -65,11 +66,11 @@ class ModelSource:
     weights: Tensors
     round: int
     origin: str
-    measurement: Measurement | None = None
+    measurement: MeasuredLoss | None = None
     recorded: Validation | None = None
     credits: tuple[Credit, ...] = ()
     standing: Standing = Standing.INTERIM
-    general: Measurement | None = None
+    general: MeasuredLoss | None = None
     amendment: Amendment = field(default_factory=Amendment)
 
     @property

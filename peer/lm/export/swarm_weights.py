@@ -20,10 +20,11 @@ from peer.membership.final_model import find_finishers, find_standing
 from peer.membership.member_list import MemberList
 from peer.net.base import Network
 from peer.net.client import ClientOptions, client_session
-from peer.net.records.fingerprint import MAX_DISTANCE, SIZE, Projection
 from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Member
-from peer.net.records.summary import Standing, StateSummary, check_partner
+from peer.net.records.summary import StateSummary, check_partner
+from peer.progress.fingerprint import MAX_DISTANCE, SIZE, Projection
+from peer.progress.stage import Standing
 from peer.replica.fingerprinting import measure_fingerprint
 from peer.replica.state import State, state_of
 from peer.run.amendment_store import AmendmentStore

@@ -13,7 +13,7 @@ from torch import nn
 from peer.errors import ConfigError
 from peer.lm.data.sampler import Ints, Tokens, heldout_batches
 from peer.lm.export.loading import load_weights
-from peer.lm.export.model_source import Measurement, ModelSource
+from peer.lm.export.model_source import MeasuredLoss, ModelSource
 from peer.lm.manifest import Manifest
 from peer.lm.models.packing import count_labels
 from peer.lm.training.evaluation import COMPARED_TOKENS, MIN_WINDOWS, general_sample, mean_loss
@@ -29,7 +29,7 @@ def verified_tokens(run: Manifest) -> int:
     return max(COMPARED_TOKENS, MIN_WINDOWS * run.data.sequence_length)
 
 
-def measure_forgetting(run: Manifest, weights: Tensors, base: Path | None, device: torch.device) -> Measurement:
+def measure_forgetting(run: Manifest, weights: Tensors, base: Path | None, device: torch.device) -> MeasuredLoss:
     """Return the loss of a fine-tuned model on general text, compared with that of its base model.
 
     Args:
@@ -48,7 +48,7 @@ def measure_forgetting(run: Manifest, weights: Tensors, base: Path | None, devic
     with activity("measuring the loss on general text, which --no-eval skips"):
         before = mean_loss(model, batches, device)
         after = mean_loss(load_weights(model, weights), batches, device)
-    return Measurement(after, before, "the base model", "the novel Moby-Dick", count_labels(windows))
+    return MeasuredLoss(after, before, "the base model", "the novel Moby-Dick", count_labels(windows))
 
 
 def _place(model: nn.Module, device: torch.device) -> torch.device:
@@ -96,9 +96,9 @@ class Verifier:
             self._training_loss = mean_loss(self._model, self._training, self._device) if self._training else math.nan
         baseline = "the base model" if run.lora else "random weights"
         tokens = sum(map(count_labels, self._batches))
-        self._baseline = Measurement(loss, loss, baseline if run.init_hash else "the initial weights", data, tokens)
+        self._baseline = MeasuredLoss(loss, loss, baseline if run.init_hash else "the initial weights", data, tokens)
 
-    def measure(self, weights: Tensors) -> Measurement:
+    def measure(self, weights: Tensors) -> MeasuredLoss:
         """Return the loss of the weights. The loss is NaN if the model cannot run with them.
 
         Raises:

@@ -43,7 +43,7 @@ GENERAL_LENGTH = 256
 
 
 @dataclass(frozen=True)
-class Evaluation:
+class EvaluationResult:
     """Result of `evaluate`.
 
     Attributes:
@@ -135,7 +135,7 @@ def evaluate(
     length: int,
     device: torch.device,
     max_tokens: int = EVALUATED_TOKENS,
-) -> Evaluation:
+) -> EvaluationResult:
     """Evaluate a model in float32 on a one-dimensional array of token ids.
 
     Up to ``max_tokens`` tokens are evaluated, in windows of ``length`` tokens.
@@ -149,7 +149,7 @@ def evaluate(
     targets = np.concatenate(batches)[:, 1:]
     targets = targets[targets < UNLABELED]
     loss, labeled = mean_loss(model.to(device), batches, device), np.count_nonzero(tokens < np.uint32(UNLABELED))
-    return Evaluation(loss, targets.size, int(labeled), int(tokenizer.sizes[targets].sum()))
+    return EvaluationResult(loss, targets.size, int(labeled), int(tokenizer.sizes[targets].sum()))
 
 
 def mean_loss(model: nn.Module, batches: Sequence[Ints], device: torch.device) -> float:

@@ -9,7 +9,7 @@ import heapq
 from collections.abc import Callable, Iterator
 
 from peer.net.records.member import Member
-from peer.net.records.summary import Stage
+from peer.progress.stage import Stage
 
 MAX_RECORDS_PER_RUN = 2048
 """Number of records of one run, which is enough for all members that it can invite."""

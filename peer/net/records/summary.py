@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from enum import Enum, IntEnum
 from typing import Literal
 
 from peer.errors import ProtocolError, Refusal
-from peer.net.records.fingerprint import Fingerprint, Projection, parse_projection
-from peer.net.records.token_count import MAX_TOKENS, MIN_WORK_WEIGHT, bound_weight
-from peer.net.records.validation import Validation
 from peer.net.wire.peer_pb2 import Summary
+from peer.progress.fingerprint import Fingerprint, Projection, parse_projection
+from peer.progress.stage import Stage
+from peer.progress.token_count import MAX_TOKENS, MIN_WORK_WEIGHT, bound_weight
+from peer.progress.validation import Validation
 
 NON_IID_ADVICE = "If peers are meant to train on different data, use a run with exchange.non_iid = true"
 
@@ -34,33 +34,6 @@ ID_PREFIX = 12
 """Number of leading characters of a peer id that `StateSummary.rejected` contains."""
 
 WeightsStatus = Literal["missing", "initial", "trained"]
-
-
-class Stage(IntEnum):
-    """How far a peer has come in a run. Once the run has ended, only an amendment or another model takes it back."""
-
-    TRAINING = 0
-
-    FOLLOWING = 1
-    """The peer's training loop has ended before the run. It keeps averaging until the other peers have stopped too."""
-
-    ENDED = 2
-    """The peer's model has completed the last round or spent the budget, and is in the final averaging."""
-
-    UNCONFIRMED = 3
-    """The final averaging has ended without success. The peer still votes with its model, even after it has left."""
-
-    FINAL = 4
-    """The peer holds the model on which the run has ended. Its weights no longer change."""
-
-
-class Standing(Enum):
-    """How a model relates to the end of its run. Each value is the description in the model card."""
-
-    INTERIM = "this is the model of one peer, and is not known to be the result of the run"
-    UNCONFIRMED = "this is the last model of a peer that could not confirm that the others hold it too"
-    FINAL = "at the end of the run, most peers were measured to hold this model"
-    ALONE = "the run has ended on this model, and its peer knew of no other member"
 
 
 @dataclass(frozen=True)

@@ -35,8 +35,8 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from peer.errors import Cancelled, ConfigError
-from peer.net.records.validation import Validation
-from peer.net.records.work_counter import WorkCounter
+from peer.membership.work_counter import WorkCounter
+from peer.progress.validation import Validation
 from peer.replica.checkpoints import retention, tensor_file
 from peer.replica.checkpoints.checkpoint_list import (
     ABOUT,

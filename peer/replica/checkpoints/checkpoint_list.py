@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from peer.errors import ConfigError
-from peer.net.records.validation import TOLERANCE, Validation, with_margin
+from peer.progress.validation import TOLERANCE, Validation, with_margin
 from peer.replica.checkpoints import retention
 from peer.system import formats
 

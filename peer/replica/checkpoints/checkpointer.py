@@ -21,7 +21,7 @@ from threading import Event
 
 from peer.errors import Cancelled
 from peer.events import Alarm, Checkpoint
-from peer.net.records.validation import Validation
+from peer.progress.validation import Validation
 from peer.replica.checkpoints import checkpoint, checkpoint_list, retention, staging
 from peer.replica.checkpoints.checkpoint import Contents, Label
 from peer.replica.checkpoints.save_schedule import SaveSchedule

@@ -14,9 +14,9 @@ from typing import Annotated
 from pydantic import Field, TypeAdapter
 
 from peer.errors import ConfigError
-from peer.net.records.token_count import MAX_TOKENS
-from peer.net.records.validation import Validation
-from peer.net.records.work_counter import WorkCounter
+from peer.membership.work_counter import WorkCounter
+from peer.progress.token_count import MAX_TOKENS
+from peer.progress.validation import Validation
 from peer.replica.checkpoints import checkpoint_list
 from peer.replica.checkpoints.checkpoint_list import CheckpointEntry
 from peer.replica.checkpoints.retention import Kind

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal, TypeVar
 
-from peer.net.records.validation import Validation
+from peer.progress.validation import Validation
 
 Kind = Literal["regular", "best", "replaced"]
 """The purpose of a checkpoint.

@@ -18,7 +18,7 @@ import torch
 
 from peer.averaging.delta import Delta
 from peer.lm.benchmark.correctness import check_codec_sizes
-from peer.lm.benchmark.results import Result, compare, write_report
+from peer.lm.benchmark.results import CheckResult, compare, write_report
 from peer.lm.benchmark.runner import ARCHITECTURES, run_checks
 from peer.lm.benchmark.swarm import Lockstep
 from peer.lm.device import Backend
@@ -69,8 +69,8 @@ def test_a_fast_peer_keeps_step_with_a_slow_one_until_that_has_finished() -> Non
 
 def test_a_report_contains_no_path_address_or_key() -> None:
     secrets = ["/home/ada/.cache/x.so", "~/ada/run", "203.0.113.7", "peerloom:3wqSXRAY", "abcdefgh" * 4]
-    failure = Result("fail", f"cannot load '{secrets[0]}' | {' '.join(secrets)}")
-    report = write_report({}, [("one", failure), ("two", Result("measured", "1,000 tokens/s, 40% of FLOP/s"))])
+    failure = CheckResult("fail", f"cannot load '{secrets[0]}' | {' '.join(secrets)}")
+    report = write_report({}, [("one", failure), ("two", CheckResult("measured", "1,000 tokens/s, 40% of FLOP/s"))])
     assert not [each for each in (*secrets, "ada") if each in report]
     assert "1 FAILED" in report and "1,000 tokens/s, 40% of FLOP/s" in report
 
@@ -83,7 +83,7 @@ def test_a_cpu_cannot_pass_as_a_gpu() -> None:
 
 @pytest.mark.slow
 def test_a_check_that_crashes_or_raises_fails_and_the_others_still_run(tmp_path: Path) -> None:
-    checks: list[tuple[str, Any]] = [("crash", crash), ("raise", os.listdir), ("pass", partial(Result, "pass"))]
+    checks: list[tuple[str, Any]] = [("crash", crash), ("raise", os.listdir), ("pass", partial(CheckResult, "pass"))]
     results = dict(run_checks(checks, tmp_path))
     assert [each.status for each in results.values()] == ["fail", "fail", "pass"]
     assert "crashed" in results["crash"].detail and "FileNotFoundError" in results["raise"].detail

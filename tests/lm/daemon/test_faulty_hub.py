@@ -13,7 +13,7 @@ import pytest
 
 from peer.lm.data import huggingface, loader, prefetch, retries
 from peer.lm.data.loader import SourceLoader
-from peer.lm.data.sampler import Cursor, Ints, ShardSampler
+from peer.lm.data.sampler import Cursor, Ints, ShardPartition
 from peer.lm.training.gradient_accumulation import GradientAccumulator
 from peer.system import runtime
 from tests.lm.fake_huggingface_hub import COMMIT, FakeHub, restart_client
@@ -65,7 +65,7 @@ async def test_a_daemon_trains_through_a_revoked_token_pages_a_rate_limit_a_brok
     await swarm.stop()
     await asyncio.sleep(STEP_S)  # The abandoned step outlasts the daemon, and is not in its checkpoint.
     del batches[saved_state(swarm, "ann").step :]
-    order = ShardSampler(FILES, 1, run.seed).order(0, 0)
+    order = ShardPartition(FILES, 1, run.seed).order(0, 0)
     trainer = swarm.daemon("ann").trainer
     assert trainer is not None
     broken = f"/{order[trainer.cursor.places[SOURCE].unit + 2]:02}.parquet"

@@ -22,7 +22,7 @@ from peer.lm.daemon.run_data import select_data
 from peer.lm.daemon.startup import open_run
 from peer.lm.data import huggingface
 from peer.lm.data.loader import SourceLoader, estimate_tokens
-from peer.lm.data.sampler import DataCursor, ShardSampler
+from peer.lm.data.sampler import DataCursor, ShardPartition
 from peer.lm.data.source import HubDataset, Source, find_files
 from peer.lm.data.token_files import load_corpus
 from peer.lm.manifest import Manifest
@@ -114,7 +114,7 @@ def test_five_minutes_of_a_fast_gpu_take_few_requests_and_count_against_the_limi
 
 
 def test_thousands_of_shards_are_disjoint_and_a_long_run_repeats_little() -> None:
-    sampler = ShardSampler(130_000, RUN.shards, RUN.seed)
+    sampler = ShardPartition(130_000, RUN.shards, RUN.seed)
     shards = random.Random(0).sample(range(RUN.shards), 3000)
     read = np.concatenate([sampler.order(shard, 0) for shard in shards])
     assert len(set(read)) == len(read) >= len(shards)

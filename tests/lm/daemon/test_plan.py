@@ -14,7 +14,7 @@ import peer
 from peer.lm.export.loading import checkpoint_weights
 from peer.monitoring.dashboard.overview import lines
 from peer.monitoring.status import read_status
-from peer.net.records.summary import Standing
+from peer.progress.stage import Standing
 from peer.replica.checkpoints import checkpoint_list
 from peer.run.forecast import Forecast, Machine
 from peer.system import runtime

@@ -20,7 +20,8 @@ from peer.lm.manifest import Manifest
 from peer.membership.member_list import MemberList
 from peer.net.memory_network import MemoryNetwork
 from peer.net.records.member import Claims
-from peer.net.records.summary import Stage, StateSummary
+from peer.net.records.summary import StateSummary
+from peer.progress.stage import Stage
 from peer.replica.outer_rule import MAX_SPEED_RATIO, PeerSpeed, SwarmSpeeds
 from peer.run.amendment import Amendment
 from peer.run.organizer import with_finish, with_rounds, with_tokens

@@ -16,7 +16,7 @@ from peer.lm.data import loader, prefetch, retries
 from peer.lm.data.prefetch import Prefetcher
 from peer.lm.data.retries import SourceUnavailable
 from peer.lm.data.sampler import Cursor, DataCursor
-from peer.lm.data.streaming import Window
+from peer.lm.data.streaming import TokenWindow
 from peer.simulation.virtual_runtime import VirtualProcess
 from peer.system import memory, runtime
 from tests.lm.text_samples import json_lines, open_documents, random_texts, source_loader, write_files
@@ -44,7 +44,7 @@ class NumberedWindows:
         self.gate = threading.Event()
         self.gate.set()
 
-    def windows(self, shard: int, place: DataCursor) -> Iterator[Window]:
+    def windows(self, shard: int, place: DataCursor) -> Iterator[TokenWindow]:
         self.starts.append((shard, place))
         try:
             for number in itertools.count(place.row):
@@ -52,7 +52,7 @@ class NumberedWindows:
                 if self.error is not None and number == self.error_at:
                     raise self.error
                 self.made += 1
-                yield Window(np.array([number, number + 1], np.uint16), DataCursor(row=number + 1))
+                yield TokenWindow(np.array([number, number + 1], np.uint16), DataCursor(row=number + 1))
         finally:
             self.ended.release()
 

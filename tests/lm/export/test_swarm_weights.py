@@ -22,8 +22,8 @@ from peer.lm.export.verification import Verifier
 from peer.lm.manifest import Manifest
 from peer.membership.member_list import MemberList
 from peer.net.memory_network import MemoryHub
-from peer.net.records.summary import Stage, Standing
 from peer.net.wire.peer_pb2 import Message
+from peer.progress.stage import Stage, Standing
 from peer.replica.fingerprinting import measure_fingerprint
 from peer.replica.state import Tensors
 from peer.run.access import AccessList

@@ -20,7 +20,7 @@ from peer.errors import ConfigError
 from peer.lm.export.model_folder import write_hf_folder
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, tokenizer
-from peer.lm.training.evaluation import Evaluation, evaluate, heldout_text
+from peer.lm.training.evaluation import EvaluationResult, evaluate, heldout_text
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.state import State, Tensors
 from peer.system.home import Home
@@ -83,9 +83,9 @@ def test_long_text_is_sampled_in_evenly_spaced_windows() -> None:
 
 
 def test_results_of_a_diverged_model_are_not_finite() -> None:
-    assert Evaluation(1000.0, 1, 1, 1).perplexity == math.inf
-    assert math.isnan(Evaluation(math.nan, 1, 1, 1).perplexity)
-    assert math.isnan(Evaluation(1.0, 1, 1, 0).bits_per_byte)
+    assert EvaluationResult(1000.0, 1, 1, 1).perplexity == math.inf
+    assert math.isnan(EvaluationResult(math.nan, 1, 1, 1).perplexity)
+    assert math.isnan(EvaluationResult(1.0, 1, 1, 0).bits_per_byte)
 
 
 def test_a_validation_token_file_can_be_evaluated(tmp_path: Path) -> None:

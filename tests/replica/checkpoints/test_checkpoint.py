@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from peer.errors import ConfigError
-from peer.net.records.validation import Validation
+from peer.progress.validation import Validation
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.checkpoints.checkpoint import Label, LoadedCheckpoint, SavedCheckpoint
 from peer.replica.state import SCALARS, State

@@ -16,7 +16,7 @@ import torch
 
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.net.records.validation import Validation
+from peer.progress.validation import Validation
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.checkpoints.checkpointer import Checkpointer
 from peer.replica.checkpoints.retention import default_budget

@@ -10,8 +10,8 @@ import torch
 from pydantic import TypeAdapter
 
 from peer.errors import ConfigError
-from peer.net.records.validation import Validation
-from peer.net.records.work_counter import WorkCounter
+from peer.membership.work_counter import WorkCounter
+from peer.progress.validation import Validation
 from peer.replica.checkpoints import checkpoint
 from peer.replica.checkpoints.checkpoint import Label
 from peer.replica.checkpoints.choice import checkpoint_rows, choose_checkpoint, describe_jumps

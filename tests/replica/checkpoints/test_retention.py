@@ -9,7 +9,7 @@ from itertools import accumulate, pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.net.records.validation import Validation
+from peer.progress.validation import Validation
 from peer.replica.checkpoints.retention import CheckpointInfo, default_budget, keeps_optimizer, plan_retention
 
 CHECKPOINTS = st.builds(

@@ -7,9 +7,9 @@ import random
 import pytest
 
 from peer.errors import ProtocolError
-from peer.net.records.token_count import MAX_TOKENS
-from peer.net.records.work_counter import MAX_ENTRIES, MAX_ROWS, MAX_UNKNOWN, WorkCounter
+from peer.membership.work_counter import MAX_ENTRIES, MAX_ROWS, MAX_UNKNOWN, WorkCounter
 from peer.net.wire import peer_pb2
+from peer.progress.token_count import MAX_TOKENS
 
 SLICES = 4
 BATCHES = {"ann": 1000, "ben": 30, "cat": 1, "dan": 1}

@@ -1,6 +1,6 @@
 """Bounds on the work and the speed that peers report, and the weights with which their models are averaged.
 
-The work in a model is counted by `peer.net.records.work_counter`. Speeds only set the averaging weights, the step size
+The work in a model is counted by `peer.membership.work_counter`. Speeds only set the averaging weights, the step size
 and the forecasts. When models are averaged, each peer is weighted by the square root of its recent speed.
 """
 

@@ -16,8 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from peer.errors import ProtocolError
-from peer.net.records.token_count import MAX_TOKENS
 from peer.net.wire import peer_pb2
+from peer.progress.token_count import MAX_TOKENS
 
 MAX_ENTRIES = 4096
 """Maximum number of entries in a counter. Once it is full, a new peer adds its work to the entry of another peer."""
