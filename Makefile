@@ -3,7 +3,7 @@
 # make test      check formatting, lint and types, and run the fast tests
 # make test-all  also run the slow tests: real processes, containers, the README and the tutorial
 # make site      build the documentation into build/site, and check its links
-# make docs      regenerate docs/cli.md, and the tables and charts of results
+# make docs      regenerate the reference pages, and the tables and charts of results
 # make wire      regenerate peer/net/wire/ from proto/
 # make lock      regenerate the hashed requirements of the container image
 # make clean     remove .venv and all build output
@@ -89,6 +89,7 @@ site: $(VENV)/installed-dev
 
 docs: $(VENV)/installed-dev
 	$(BIN)/python -m docs.figures
+	$(BIN)/python -m docs.reference
 	$(BIN)/python docs/cli.py > docs/cli.md
 
 # requirements.txt is resolved for macOS, where torch has no CUDA dependencies. The hashes cover all platforms.

@@ -18,17 +18,61 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-_REASONS = """
-    address alone backoff banned blocked budget busy checksum diverged error far finished frozen gpu harmful
-    hours identity in-doubt init-hash lag late lost malformed non-finite oversized paused proportion protocol
-    quota replayed rollback run self shapes silent starting state-sync stopping ticket
-    too-many truncated uninvited unreachable version
-"""
+REASONS = {
+    "alone": ("partner selection", "No other live peer is known."),
+    "address": ("partner selection", "No live peer has a reachable address."),
+    "lag": ("partner selection, responder", "The peers are more than `max_lag` rounds apart, or hold forks."),
+    "backoff": ("partner selection", "All candidates have recently failed or been busy."),
+    "busy": (
+        "either, donor",
+        "The peer is at capacity, has none of the offered slices free, or is out of device memory.",
+    ),
+    "too-many": ("responder", "The caller exceeded a stream limit."),
+    "budget": ("responder", "The responder's bandwidth allowance is used up until `retry_after_ms`."),
+    "paused": ("either", "The user has paused the peer."),
+    "hours": ("either", "The peer is paused outside its allowed hours."),
+    "quota": ("either", "The peer is paused, because its monthly traffic limit is reached."),
+    "gpu": ("either", "The peer is paused while another program uses its GPU."),
+    "ticket": ("responder", "The caller has not proven that it has the join link."),
+    "blocked": ("either", "The access list blocks the peer."),
+    "uninvited": ("either", "The access list has no invitation for the peer."),
+    "starting": ("responder", "The peer has no training state yet."),
+    "stopping": ("either", "The peer is leaving the swarm or replacing its state."),
+    "protocol": ("responder", "The protocol versions differ."),
+    "version": ("either", "An auxiliary peer is paused until it has the announced release."),
+    "run": ("responder", "The run ids differ."),
+    "init-hash": ("responder, joiner", "The initial weights differ."),
+    "identity": ("responder", "The caller's certificate or TLS version is invalid."),
+    "shapes": ("joiner", "The donor's parameters or buffers do not match the model."),
+    "self": ("responder", "The offer carries the responder's own peer id."),
+    "replayed": ("responder", "The exchange id has been used before."),
+    "banned": ("responder", "The caller is temporarily banned."),
+    "far": ("either", "The partner is much farther away than the other partners."),
+    "harmful": ("responder", "The caller's deltas have raised the loss."),
+    "frozen": ("either", "The reporting peer's own weights do not change."),
+    "malformed": ("either", "A message violates the protocol."),
+    "oversized": ("either", "A frame has the wrong length, or a download is too large."),
+    "checksum": ("either", "A file or a definition has the wrong hash."),
+    "truncated": ("either", "The initiator has committed before the last leg."),
+    "late": ("either", "A message arrives after the exchange has ended."),
+    "non-finite": ("either", "The partner's data or weights contain NaN or infinity."),
+    "diverged": ("either", "This peer's own weights contain NaN or infinity. The partner is not penalized."),
+    "proportion": (
+        "either",
+        "The delta's norm exceeds twice that of the parameters, and its RMS exceeds 2. Neither peer applies it.",
+    ),
+    "error": ("either", "An unexpected exception has ended the exchange."),
+    "unreachable": ("initiator", "The connection could not be established."),
+    "lost": ("either", "The stream ended prematurely."),
+    "silent": ("either", "The stream timed out."),
+    "in-doubt": ("initiator", "`Done` was lost, and the partner did not answer the inquiry."),
+    "rollback": ("either", "One model predates a rollback."),
+    "finished": ("either", "The run is over, and the peer only serves the final model."),
+    "state-sync": ("joiner", "A donor could not send its state."),
+}
+"""The reasons for refused or failed exchanges and state downloads, each with who reports it and its meaning.
 
-REASONS = frozenset(_REASONS.split())
-"""Known reasons for refused or failed exchanges and state downloads (see docs/protocol.md).
-
-Remote peers may send reasons that are not in this set.
+Remote peers may send reasons that are not listed here.
 """
 
 _REASON = re.compile(r"[a-z][a-z0-9-]{0,31}")

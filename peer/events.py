@@ -1,8 +1,8 @@
 """Types of events that the daemon logs. Each event is written as one JSON object.
 
 Each record contains the fields of its event and two additional keys. The "time" key holds an ISO 8601 timestamp in UTC
-with millisecond precision, and the "event" key holds the event type. Non-finite numbers are written as null. The
-docstrings in this module are mirrored in docs/events.md.
+with millisecond precision, and the "event" key holds the event type. Non-finite numbers are written as null.
+`make docs` generates docs/events.md from the docstrings in this module.
 """
 
 from __future__ import annotations
@@ -294,7 +294,7 @@ class Skip(Event):
 
     partner: peer id of the partner, null if no partner was available
     outcome: "declined" or "failed"
-    reason: one of the reason codes listed in docs/protocol.md
+    reason: one of the reasons listed at the end of docs/events.md
     detail: explanation and suggested action
     bytes_sent: bytes sent before the attempt ended
     bytes_received: bytes received before the attempt ended

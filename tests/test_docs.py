@@ -54,8 +54,7 @@ def test_the_loss_of_a_partner_is_documented_for_every_phase() -> None:
     assert printed == {phase.value: TABLE.get((phase, ExchangeEvent.LOST), phase).value for phase, _ in TABLE}
 
 
-def test_documented_reasons_match_the_code() -> None:
-    documented = {name for row in rows("protocol.md", "Reasons") for name in names(row[0])}
+def test_the_listed_reasons_are_those_that_the_code_gives() -> None:
     given: set[str] = set()
     for path in (ROOT / "peer").rglob("*.py"):
         if path.name in ("schedule.py", "dht.py"):  # these refuse a run's settings, and DHT records
@@ -63,7 +62,7 @@ def test_documented_reasons_match_the_code() -> None:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Call):
                 given.update(reasons(node))
-    assert given == documented == REASONS
+    assert given == REASONS.keys()
 
 
 def reasons(call: ast.Call) -> Iterator[str]:
@@ -79,14 +78,6 @@ def reasons(call: ast.Call) -> Iterator[str]:
 
 
 # ---------------------------------------------------------------- security.md and scenarios.md
-
-
-def test_documented_limits_match_the_code() -> None:
-    limits = rows("security.md", "Resource limits")
-    assert len(limits) > 10
-    for what, most, constant in limits:
-        module, _, name = constant.strip("`").rpartition(".")
-        assert getattr(importlib.import_module(module), name) == float(most), what
 
 
 DERIVED = {

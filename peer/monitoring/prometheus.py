@@ -1,4 +1,4 @@
-"""Prometheus exporter for the daemon's status. See docs/metrics.md for the list of metrics."""
+"""Prometheus exporter for the daemon's status."""
 
 from __future__ import annotations
 
@@ -23,13 +23,51 @@ from peer.system.home import Home
 INFO = ("peer_id", "run_id", "name", "model", "device", "dtype", "version")
 EXCHANGE_SECONDS = (0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0)
 
+METRICS = {
+    "peer_info": ("info", "peer metadata in the labels peer_id, run_id, name, model, device, dtype and version"),
+    "state": ("gauge", "1, labeled by the current `state`"),
+    "round": ("gauge", "number of completed rounds (decreases if the peer reverts to an earlier state)"),
+    "loss_nats": ("gauge", "mean training loss of the last round, in nats per token"),
+    "epoch": ("gauge", "number of epochs completed by all peers combined"),
+    "validation_loss_nats": ("gauge", "latest validation loss, in nats per token"),
+    "best_validation_loss_nats": ("gauge", "lowest validation loss so far, in nats per token"),
+    "best_validation_round": ("gauge", "round in which the lowest validation loss was measured"),
+    "tokens_total": ("counter", "number of training tokens processed"),
+    "tokens_per_second": ("gauge", "training speed in the last round, or 0 if the peer is not training"),
+    "stall_ratio": ("gauge", "fraction of the last round spent waiting for exchanges"),
+    "local_update_norm": ("gauge", "L2 norm of the last local update (weights minus anchor)"),
+    "peers": ("gauge", "number of other live peers (estimated in large swarms)"),
+    "state_syncs_total": ("counter", "number of state downloads, including rejected states"),
+    "checkpoint_timestamp_seconds": ("gauge", "Unix time of the last checkpoint"),
+    "exchanges_total": ("counter", "exchanges, labeled by `outcome`: done, declined (by either side) or failed"),
+    "skips_total": ("counter", "declined or failed exchanges and downloads, labeled by a known `reason` or by other"),
+    "exchange_seconds": ("histogram", "duration of exchanges, measured from the offer"),
+    "sent_bytes_total": ("counter", "number of bytes sent in exchanges"),
+    "received_bytes_total": ("counter", "number of bytes received in exchanges"),
+    "uplink_bytes_per_second": ("gauge", "estimated upload bandwidth"),
+    "rtt_seconds": ("gauge", "last round-trip time to a partner"),
+    "delta_norm": ("gauge", "L2 norm of the delta of the last exchange"),
+    "divergence_ratio": (
+        "gauge",
+        "distance of two peers' parameters from their mean, relative to its norm (median of 8 exchanges)",
+    ),
+    "allowance_bytes_per_second": ("gauge", "rate at which exchanges may upload"),
+    "sweep_seconds": ("gauge", "time in which this peer exchanges the whole model once"),
+    "outer_gain": ("gauge", "factor by which the outer momentum multiplies a steady movement of the weights"),
+    "lr_scale": ("gauge", "factor by which the swarm scales the inner learning rate"),
+    "alarm": ("gauge", "1 while an alarm is active, labeled by its name in `alarm`"),
+    "paused": ("gauge", "1 while the peer is paused, labeled by the `reason` of the pause event"),
+}
+"""The type and the help text of each metric, by its name without the prefix."""
 
-def _metric(name: str, text: str, value: float | Mapping[str, float] | None, label: str = "") -> Family:
-    """Return a gauge, or a counter if the name ends in `_total`.
+
+def _metric(name: str, value: float | Mapping[str, float] | None, label: str = "") -> Family:
+    """Return a gauge or a counter of `METRICS`.
 
     `value` is a number, a mapping from label values to numbers, or None if unknown.
     """
-    kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+    type_name, text = METRICS[name]
+    kind = CounterMetricFamily if type_name == "counter" else GaugeMetricFamily
     if not isinstance(value, Mapping):
         return kind(f"peerloom_{name}", text, value)
     family = kind(f"peerloom_{name}", text, labels=[label])
@@ -39,50 +77,49 @@ def _metric(name: str, text: str, value: float | Mapping[str, float] | None, lab
 
 
 def _training_metrics(status: Status) -> Iterator[Family]:
-    yield _metric("state", "1 for the current state of the peer", {status.state: 1}, "state")
+    yield _metric("state", {status.state: 1}, "state")
     if status.started:
-        yield InfoMetricFamily("peerloom_peer", "peer metadata", {name: getattr(status, name) for name in INFO})
-        yield _metric("round", "completed rounds", status.round)
-        yield _metric("peers", "number of other live peers (estimated in large swarms)", status.peers)
+        labels = {name: getattr(status, name) for name in INFO}
+        yield InfoMetricFamily("peerloom_peer", METRICS["peer_info"][1], labels)
+        yield _metric("round", status.round)
+        yield _metric("peers", status.peers)
     if status.round_s:
-        yield _metric("loss_nats", "mean training loss of the last round in nats per token", status.loss)
-        yield _metric("epoch", "number of epochs completed by all peers combined", status.epoch)
-        yield _metric(
-            "tokens_per_second", "training speed in the last round, or 0 if not training", status.tokens_per_s
-        )
-        yield _metric("stall_ratio", "fraction of the last round stalled by exchanges", status.stall_s / status.round_s)
-        yield _metric("local_update_norm", "L2 norm of the last local update", status.local_update_norm)
+        yield _metric("loss_nats", status.loss)
+        yield _metric("epoch", status.epoch)
+        yield _metric("tokens_per_second", status.tokens_per_s)
+        yield _metric("stall_ratio", status.stall_s / status.round_s)
+        yield _metric("local_update_norm", status.local_update_norm)
     if validation := status.validation:
-        yield _metric("validation_loss_nats", "latest validation loss in nats per token", validation.loss)
-        yield _metric("best_validation_loss_nats", "lowest validation loss in nats per token", validation.best_loss)
-        yield _metric("best_validation_round", "round with the lowest validation loss", validation.best_round)
+        yield _metric("validation_loss_nats", validation.loss)
+        yield _metric("best_validation_loss_nats", validation.best_loss)
+        yield _metric("best_validation_round", validation.best_round)
     if status.checkpoint_time:
         saved_s = datetime.fromisoformat(status.checkpoint_time).timestamp()
-        yield _metric("checkpoint_timestamp_seconds", "Unix time of the last checkpoint", saved_s)
+        yield _metric("checkpoint_timestamp_seconds", saved_s)
     if status.paused and status.state == "paused":
-        yield _metric("paused", "1 while the peer is paused", {status.paused.reason: 1}, "reason")
-    yield _metric("tokens_total", "number of training tokens processed", status.total_tokens)
-    yield _metric("alarm", "1 while an alarm is active", dict.fromkeys(status.alarms, 1), "alarm")
+        yield _metric("paused", {status.paused.reason: 1}, "reason")
+    yield _metric("tokens_total", status.total_tokens)
+    yield _metric("alarm", dict.fromkeys(status.alarms, 1), "alarm")
 
 
 def _exchange_metrics(status: Status) -> Iterator[Family]:
     outcomes = {"done": status.exchanges, "declined": status.declined, "failed": status.failed}
-    yield _metric("exchanges_total", "exchanges by outcome", outcomes, "outcome")
-    yield _metric("skips_total", "number of declined or failed exchanges and state downloads", status.skipped, "reason")
-    yield _metric("state_syncs_total", "number of state downloads, including rejected states", status.state_syncs)
-    yield _metric("sent_bytes_total", "bytes sent in exchanges", status.bytes_sent)
-    yield _metric("received_bytes_total", "bytes received in exchanges", status.bytes_received)
-    yield _metric("rtt_seconds", "last round-trip time to a partner", status.rtt_s)
-    yield _metric("delta_norm", "L2 norm of the last exchange's delta", status.delta_norm)
-    yield _metric("divergence_ratio", "relative distance between two peers' weights", status.divergence)
+    yield _metric("exchanges_total", outcomes, "outcome")
+    yield _metric("skips_total", status.skipped, "reason")
+    yield _metric("state_syncs_total", status.state_syncs)
+    yield _metric("sent_bytes_total", status.bytes_sent)
+    yield _metric("received_bytes_total", status.bytes_received)
+    yield _metric("rtt_seconds", status.rtt_s)
+    yield _metric("delta_norm", status.delta_norm)
+    yield _metric("divergence_ratio", status.divergence)
     if status.up_bits_per_s:
-        yield _metric("uplink_bytes_per_second", "estimated upload bandwidth", status.up_bits_per_s / 8)
+        yield _metric("uplink_bytes_per_second", status.up_bits_per_s / 8)
     if status.allowance_bits_per_s:
         allowance = status.allowance_bits_per_s / 8
-        yield _metric("allowance_bytes_per_second", "rate at which exchanges may upload", allowance)
-    yield _metric("sweep_seconds", "time in which the whole model is exchanged once", status.sweep_s)
-    yield _metric("outer_gain", "factor by which the outer momentum multiplies a steady movement", status.gain)
-    yield _metric("lr_scale", "factor by which the swarm scales the inner learning rate", status.lr_scale)
+        yield _metric("allowance_bytes_per_second", allowance)
+    yield _metric("sweep_seconds", status.sweep_s)
+    yield _metric("outer_gain", status.gain)
+    yield _metric("lr_scale", status.lr_scale)
 
 
 class StatusCollector(Collector):
@@ -101,7 +138,7 @@ class StatusCollector(Collector):
         ProcessCollector(registry=self.registry)
         self._exchange_seconds = Histogram(
             "peerloom_exchange_seconds",
-            "duration of exchanges, measured from the offer",
+            METRICS["exchange_seconds"][1],
             registry=self.registry,
             buckets=EXCHANGE_SECONDS,
         )

@@ -85,9 +85,9 @@ class ExchangeConfig:
         non_iid: Whether each peer trains on different data, in which case even a delta from an honest partner may
             increase a peer's loss. Partners are then refused only for invalid deltas, and not for being far or harmful.
         max_steps_per_sweep: If set, a peer idles between its steps, so that it takes at most this many in the time in
-            which it exchanges the whole model once, and not many more than its slowest partner. It also waits if one
-            of `Run.peers` is absent. Set it if the peers have different data and the run is short. See
-            `peer.replica.step_throttling` and `peer.node.attendance`.
+            which it exchanges the whole model once, and not many more than its slowest partner. It never idles for
+            longer than `Run.round_seconds`. If one of `Run.peers` is absent, it waits for up to ten minutes, and then
+            spends only its own share of `Run.tokens`. Set it if the peers have different data and the run is short.
     """
 
     per_round: Annotated[int, Field(ge=0, le=1000)] = 64
@@ -124,12 +124,12 @@ class OuterConfig:
         gain: Factor by which the outer momentum multiplies a steady movement of the weights. A gain of A corresponds
             to a momentum of 1 − 1/A, so 1 disables the momentum. If "auto", the gain follows from the swarm's size, the
             measured divergence and the length of the run.
-        lag_rounds: Time constant of the trailing average, in rounds. If "auto", it follows from the measured time in
-            which the whole model is exchanged once.
-        max_lr_scale: Largest factor by which the inner learning rate is scaled up in a large swarm or on a slow
-            peer. If "auto", it rises to 3 during the run for optimizers that normalize their updates, such as AdamW,
-            Muon and LoRDO. For all others it is 1, because the largest stable learning rate of SGD does not grow with
-            the batch size. Use about 8 to pretrain with AdamW or Muon on dozens of peers.
+        lag_rounds: Time constant of the trailing average, in rounds. If "auto", it is five times the measured time
+            in which the whole model is exchanged once.
+        max_lr_scale: Largest factor by which the inner learning rate is scaled up in a large swarm, on a slow peer or
+            for a larger batch. If "auto", it rises to 3 during the run for optimizers that normalize their updates,
+            such as AdamW, Muon and LoRDO. For all others it is 1, because the largest stable learning rate of SGD does
+            not grow with the batch size. Use about 8 to pretrain with AdamW or Muon on dozens of peers.
         weight_decay_tokens: Amount of work, in `Run.unit`, of the single-peer run for which the weight decay was tuned.
             The decay is divided by the square root of how many times as much the fastest peer does. 0 disables this.
     """

@@ -357,7 +357,7 @@ def test_every_reason_is_shown_in_plain_words(home: Home) -> None:
     listed = rows(home)["exchanges"].partition("(")[2].removesuffix(")").split(", ")
     counts = dict(each.split(": ") for each in listed)
     assert not counts.keys() & {*REASONS, "unknown reason"}
-    assert sum(map(int, counts.values())) == len(REASONS - {"alone"})
+    assert sum(map(int, counts.values())) == len(REASONS.keys() - {"alone"})
 
 
 def test_a_download_is_shown_before_training_starts_and_after_it_was_interrupted(home: Home) -> None:

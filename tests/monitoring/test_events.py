@@ -1,17 +1,14 @@
-"""`peer.system.event_log`: events round-trip through the log, and docs/events.md matches the event classes."""
+"""`peer.system.event_log`: events round-trip through the log."""
 
 from __future__ import annotations
 
-import inspect
 import json
 import math
 import os
-import re
 import tempfile
 import threading
-import typing
 from collections.abc import Iterable
-from dataclasses import fields, replace
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
@@ -29,24 +26,10 @@ from peer.system.home import Home
 from tests.support.sample_events import ALARM, EXCHANGE, busy_rounds, daemon
 from tests.support.small_disk import limit_file_size
 
-DOCS = Path(__file__).parents[2] / "docs" / "events.md"
 START = events.Start(
     "12D3", "9f3a", "nano", "gpt-nano", 1000, "cpu", "float32", 3, 200, "fresh", ("h:1",), (), 42, "0.1.0"
 )
 SKIP = events.Skip("ab", "failed", "silent", "the partner said nothing for 10 s")
-
-JSON_NAMES: dict[object, str] = {
-    int: "integer",
-    float: "number",
-    str: "string",
-    bool: "boolean",
-    bool | None: "boolean or null",
-    int | None: "integer or null",
-    float | None: "number or null",
-    str | None: "string or null",
-    tuple[str, ...]: "array of strings",
-    dict[str, typing.Any]: "object",
-}
 
 
 def checkpoint(number: int) -> Event:
@@ -63,21 +46,6 @@ def path(tmp_path: Path) -> Path:
 
 
 # ---------------------------------------------------------------- one event
-
-
-def documented(kind: type[Event]) -> str:
-    """Format an event's fields as they must appear in docs/events.md."""
-    first, _, rest = inspect.cleandoc(kind.__doc__ or "").partition("\n")
-    texts = {name: " ".join(text.split()) for name, text in re.findall(r"^(\w+): (.*(?:\n .*)*)", rest, re.M)}
-    types = typing.get_type_hints(kind)
-    assert list(texts) == [field.name for field in fields(kind)], f"the docstring of {kind.__name__} and its fields"
-    rows = [f"| `{name}` | {JSON_NAMES[types[name]]} | {text} |" for name, text in texts.items()]
-    return "\n".join([f"## `{kind.kind}`", "", first, "", "| field | type | |", "|---|---|---|", *rows])
-
-
-def test_the_documentation_shows_every_event_as_its_class_declares_it() -> None:
-    sections = re.findall(r"^## .*?(?=\n\n## |\n*\Z)", DOCS.read_text(), re.M | re.S)
-    assert sections == [documented(kind) for kind in Event.__subclasses__()]
 
 
 def test_an_event_is_one_line_of_json(path: Path) -> None:

@@ -73,7 +73,7 @@ class ChatConfig:
     """The [chat] section of a manifest.
 
     Attributes:
-        loss: Whether to train on the assistant's turns or on all tokens.
+        loss: "assistant" (the default) trains on the assistant's turns, and "all" on all tokens.
     """
 
     loss: Literal["assistant", "all"] = "assistant"

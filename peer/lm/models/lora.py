@@ -38,7 +38,7 @@ class LoraConfig(BaseFiles):
         rank: Rank of the adapters.
         alpha: The adapters' output is scaled by ``alpha / rank``.
         load_in_4bit: Whether every peer quantizes the base model to 4 bits when loading it (QLoRA).
-        serve: When a peer may download the base model from other peers.
+        serve: When a peer may download the base model from other peers: "never", "fallback" or "always".
     """
 
     rank: Annotated[int, Field(ge=1, le=MAX_RANK)]

@@ -29,11 +29,15 @@ class InnerConfig:
     """Settings of the inner optimizer, corresponding to the [inner] section of a manifest.
 
     Attributes:
-        optimizer: Name of the optimizer, which must be a key of `peer.lm.optim.INNER_OPTIMIZERS`.
+        optimizer: "adamw", "muon", "lordo", or another key of `peer.lm.optim.INNER_OPTIMIZERS`.
         lr: Learning rate at the peak of the schedule.
         embedding_lr_scale: Factor applied to `lr` for embeddings and output heads. If None, it defaults to 1.
         vector_lr_scale: Factor applied to `lr` for normalization gains and biases. If None, it defaults to 1.
         momentum: Momentum factor for Muon. If None, it defaults to 0.95.
+        beta1: Decay rate of Adam's first moment.
+        beta2: Decay rate of Adam's second moment.
+        epsilon: Term that is added to the denominator of Adam's update.
+        weight_decay: Decoupled weight decay, as in AdamW.
         clip: Maximum gradient norm. Gradients with a larger norm are clipped.
         rank: Rank of LoRDO's subspace. If 0, one twelfth of each matrix's smaller dimension is used.
         omega: Weight of the low-rank term in the LoRDO update.
