@@ -367,8 +367,12 @@ def run_donor(millions: int, home: str, settings: dict[str, Any]) -> None:
     """
     values = initial_matrix()
     model = nn.ParameterList(nn.Parameter(values) for _ in range(millions))
+
+    def share_anchor(weights: dict[str, torch.Tensor], *_: object) -> dict[str, torch.Tensor]:
+        return {name: each.detach() for name, each in weights.items()}
+
     with ExitStack() as stack:
-        stack.enter_context(patch("peer.replica.replica.Replica._place", lambda *arguments: arguments[-1]))
+        stack.enter_context(patch("peer.replica.replica._create_anchor", share_anchor))
         # Donors that are not ready must not join.
         stack.enter_context(patch("peer.statesync.sync.StateSync.poll", return_value=False))
         swarm = stack.enter_context(peer.Swarm(JOIN_RUN, home, organize=False, on_event=report, **settings))

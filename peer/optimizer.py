@@ -195,7 +195,7 @@ class Optimizer(torch.optim.Optimizer):
             self._batch_norm.check()
         if self._replica is not None and not self.finished:
             self._batches.count_step()
-            self._replica.record_batches(self._batches.value)
+            self._replica.batches_hash = self._batches.value
         if self._final_tensors is not None:
             copy_tensors(self._weights, self._final_tensors)
             if not self._has_warned:

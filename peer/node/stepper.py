@@ -225,7 +225,7 @@ class Stepper:
     def declare_schedule(self) -> None:
         """Record that the script's learning rate follows the progress of the run."""
         self._schedule_check.disable()
-        self.replica.declare_schedule()
+        self.replica.clock.is_scheduled = True
 
     def updating(self) -> AbstractContextManager[None]:
         """Return a context manager in which the inner optimizer's state may be changed."""

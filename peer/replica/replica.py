@@ -10,10 +10,8 @@ import math
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
-from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
-from statistics import fmean
 from typing import Any, Protocol
 
 import torch
@@ -21,22 +19,18 @@ from torch import Tensor
 
 from peer.errors import OutOfMemory
 from peer.membership.work_counter import MAX_UNINVITED, MAX_UNKNOWN, WorkCounter
-from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary, WeightsStatus
 from peer.progress.fingerprint import Fingerprint, Projection
 from peer.progress.stage import Stage
-from peer.progress.token_count import MAX_TOKENS, bound_speeds
-from peer.progress.validation import Validation
+from peer.progress.token_count import MAX_TOKENS
 from peer.replica.bases import Bases
 from peer.replica.fingerprinting import measure_fingerprint, project_frozen, project_parameters
+from peer.replica.inner_state import OPTIMIZER_KEY, InnerState
 from peer.replica.outer_rule import (
-    MAX_SPEED_RATIO,
     OUTER_STEPS_PER_LAG,
     Conditions,
     OuterSettings,
-    PeerSpeed,
-    SwarmSpeeds,
     adapt,
 )
 from peer.replica.outer_step import local_update_norm, momentum_of, normalizes_updates, outer_step
@@ -48,21 +42,18 @@ from peer.replica.state import (
     State,
     SuppressOutOfMemory,
     Tensors,
-    can_overwrite,
     copy_tensors,
     is_out_of_memory,
     offloaded_copy,
-    shapes_of,
     size_of,
 )
 from peer.replica.status import ReplicaStatus
 from peer.replica.step_queue import StepQueue
 from peer.replica.step_throttling import StepThrottle, min_step_s
+from peer.replica.swarm_estimate import SwarmEstimate
 from peer.replica.weights_lock import WeightsLock
 from peer.run.amendment import Amendment
 from peer.run.definition import Run
-from peer.run.forecast import Forecast, Machine, run_seconds, useful_sweep_s
-from peer.run.time_left import ProgressRate
 from peer.system.profiling import profiled
 
 Offload = Mapping[str, Collection[str]]
@@ -79,9 +70,6 @@ Work counts as recent for this long plus `max_lag` rounds (see `StateSummary.rec
 
 WEIGHT_KEY = "peer.work_weight"
 """Key in `State.extra` of the work weight at the time of the checkpoint."""
-
-OPTIMIZER_KEY = "peer.optimizer"
-"""Key in `State.extra` of the class name of the inner optimizer whose state has been saved."""
 
 logger = logging.getLogger(__name__)
 
@@ -138,6 +126,7 @@ class Replica:
         batches_hash: See `BatchFingerprint.value`.
         sweep_s: Time in which this peer exchanges the whole model once, in seconds, or infinity.
         useful_sweep_s: The time below which faster sweeps gain almost nothing, at most a round, or 0 if it is unknown.
+        swarm: The speeds of the other peers, and the forecast.
         outer: The gain, lag and learning rate multiplier that are currently in effect.
         throttle: Spaces out the steps if the run sets ``max_steps_per_sweep``.
         bases: The bases in which exchanges project the matrices.
@@ -159,7 +148,7 @@ class Replica:
         self.run = run
         self.state = state
         self.optimizer = optimizer
-        self._offload = offload or {}
+        offload = offload or {}
         self.device = next(iter(state.weights.values())).device
         self.clock = RoundClock(run, state, now)
         self.lock = WeightsLock(self.device)
@@ -171,7 +160,7 @@ class Replica:
         self.limits = self.clock.limits
         self.queue = StepQueue(self.lock)
         state.origin = project_parameters(state.weights)
-        state.anchor = {name: self._place("anchor", name, each.detach()) for name, each in state.weights.items()}
+        state.anchor = _create_anchor(state.weights, self.device, offload.get("anchor", ()))
         self._scratch = Scratch(state.weights)
         self.bases = Bases(state.weights, run.exchange_rank)
         self.weights_status: WeightsStatus = "initial" if run.init_hash in ("", state.init_hash) else "missing"
@@ -184,7 +173,6 @@ class Replica:
         self._rejected: tuple[str, ...] = ()
         self.sweep_s = math.inf
         self.useful_sweep_s = 0.0
-        self._slowest_step_s = 0.0
         self.throttle = StepThrottle(run.round_seconds)
         self._divergence: float | None = None
         self.outer = OuterSettings()
@@ -192,17 +180,11 @@ class Replica:
         self._has_just_caught_up = False
         self._names = {weight: name for name, weight in state.weights.items()}
         self._losses: list[Tensor | float] = []
-        self._speeds = SwarmSpeeds()
-        self._others: list[Machine] = []
+        self.swarm = SwarmEstimate(run, self.clock)
         self._last_round: RoundStats | None = None
         self._sampled_ids: list[str] = []
         self._recent_counts = deque[tuple[int, int]]()  # the recent rounds, and the token count at the end of each
-        self._initial_inner = {
-            slot: {
-                name: each.cpu().clone() if isinstance(each, Tensor) else deepcopy(each) for name, each in named.items()
-            }
-            for slot, named in self.inner_state.items()
-        }
+        self._inner = InnerState(optimizer, state.weights, offload.get("inner", ()))
 
     @property
     def status(self) -> ReplicaStatus:
@@ -277,10 +259,6 @@ class Replica:
             self.reopen()
         else:
             self._notify()
-
-    def declare_schedule(self) -> None:
-        """Record that the script's learning rate depends on the progress of the run."""
-        self.clock.is_scheduled = True
 
     def end_loop(self) -> None:
         """Record that the training loop takes no more steps."""
@@ -385,7 +363,7 @@ class Replica:
         """Adapt the outer settings to the swarm. They are not saved, so a restarted peer begins with f = 1."""
         clock = self.clock
         conditions = Conditions(
-            speeds=self._speeds,
+            speeds=self.swarm.speeds,
             sweep_steps=self.sweep_s / clock.step_s,
             round_steps=clock.round_steps,
             run_steps=clock.run_steps,
@@ -471,14 +449,6 @@ class Replica:
         """Mark the weights as missing, so that they are replaced before the next step."""
         self.weights_status = "missing"
         self.reopen()
-
-    def record_validation(self, validation: Validation) -> None:
-        """Store the validation loss of the current weights."""
-        self.state.validation = validation
-
-    def record_batches(self, batches_hash: int) -> None:
-        """Set `batches_hash`."""
-        self.batches_hash = batches_hash
 
     def set_shard(self, shard: int) -> None:
         """Change the data shard that the training loop should read."""
@@ -586,8 +556,9 @@ class Replica:
         busy_s = self.throttle.busy_s
         if not self.clock.step_s:  # A peer that stayed untrained for long would download the model of the others.
             return min_step_s(max_steps, busy_s, 0.0, 0.0)
-        sweep_s = self.sweep_s if self._speeds.total > 1 and self.sweep_s < math.inf else 0.0
-        return min(min_step_s(max_steps, busy_s, sweep_s, self._slowest_step_s), self.run.round_seconds or math.inf)
+        sweep_s = self.sweep_s if self.swarm.speeds.total > 1 and self.sweep_s < math.inf else 0.0
+        slowest_s = self.swarm.slowest_step_s
+        return min(min_step_s(max_steps, busy_s, sweep_s, slowest_s), self.run.round_seconds or math.inf)
 
     def cap_weight(self, claimed: float) -> float:
         """Return the weight that a partner gets for the one that it reports."""
@@ -598,27 +569,6 @@ class Replica:
         """The fraction of the swarm's work that this peer does, estimated from a sample of peers."""
         own_per_s = self.clock.recent_work_per_s
         return own_per_s / (own_per_s + self.clock.others_per_s) if self.clock.others_per_s else 1.0
-
-    @property
-    def forecast(self) -> Forecast | None:
-        """What the current swarm would be worth over the whole run, or None until others have reported their speed.
-
-        There is no forecast for peers with different data, because none of them could train the model alone.
-        """
-        clock = self.clock
-        if self.run.exchange.non_iid or not (self._others and clock.work_per_s and self.sweep_s < math.inf):
-            return None
-        machines = [Machine(clock.work_per_s, self.sweep_s, step_s=clock.step_s), *self._others]
-        return Forecast.of(machines, clock.max_steps * clock.step_s, clock.budget or math.inf)
-
-    def _find_useful_sweep_s(self) -> float:
-        """Return the duration of a sweep below which this peer gains almost nothing, or 0 if it is not known."""
-        clock = self.clock
-        if self.run.exchange.non_iid or not (self._others and clock.work_per_s):
-            return 0.0
-        machines = [Machine(clock.work_per_s, self.sweep_s), *self._others]
-        run_s = run_seconds(machines, clock.max_steps * clock.step_s, clock.budget or math.inf)
-        return min(useful_sweep_s(machines, run_s), clock.round_s)
 
     @property
     def claims(self) -> Claims:
@@ -645,71 +595,21 @@ class Replica:
             idle: Ids of the peers whose work does not reach this peer, whatever they claim.
         """
         self._sampled_ids = [each.peer_id for each in sample]
-        own = self.summary
-        clock = self.clock
-
-        def is_partner(other: StateSummary) -> bool:
-            is_same_model = (other.generation, other.init_hash) == (own.generation, own.init_hash)
-            return is_same_model and abs(own.round - other.round) <= self.limits.max_lag + LIFE_S / (clock.round_s or 1)
-
-        claims = [each.claims.tokens_per_s for each in sample]
-        own_speed, *speeds = bound_speeds([clock.work_per_s, *claims], self.max_speed)
-        counted = [speed * is_partner(each.summary) for each, speed in zip(sample, speeds, strict=True)]
-        clock.others_per_s = peers * fmean(counted or [0.0])
-        useful = [
-            PeerSpeed(0.0 if each.peer_id in idle else speed, each.claims.step_work or clock.mean_step_work)
-            for each, speed in zip(sample, speeds, strict=True)
-        ]
-        self._others = [
-            Machine(speed, each.claims.sweep_s, peers / len(sample), (each.claims.step_work or 0.0) / speed)
-            for each, speed in zip(sample, speeds, strict=True)
-            if speed and each.claims.tokens_per_s and each.claims.sweep_s
-        ]
-        self.useful_sweep_s = self._find_useful_sweep_s()
-        self._speeds = SwarmSpeeds.of(PeerSpeed(own_speed, clock.mean_step_work), useful, peers, MAX_SPEED_RATIO)
-        if self.run.exchange.equal_weights:
-            self._speeds = replace(self._speeds, total=1.0 + peers, total_weight=1.0 + peers)
-        working = [each.claims for each in sample if is_partner(each.summary) and each.peer_id not in idle]
-        steps_s = [(each.step_work or 0.0) / each.tokens_per_s for each in working if each.tokens_per_s]
-        self._slowest_step_s = max(steps_s, default=0.0)
-        clock.record_others_rate(self._find_typical_rate(sample, peers))
-
-    def _find_typical_rate(self, sample: Sequence[Member], peers: int) -> ProgressRate | None:
-        """Return the progress that the other peer of median speed reports. It is only displayed, and not verified."""
-        training = [
-            each for each in sample if each.claims.tokens_per_s and each.summary.generation == self.state.generation
-        ]
-        if not training:
-            return None
-        typical = sorted(training, key=lambda each: each.claims.tokens_per_s or 0.0)[len(training) // 2]
-        speed = typical.claims.tokens_per_s or 0.0
-        step_s = (typical.claims.step_work or self.clock.mean_step_work) / speed
-        round_s = self.run.round_seconds or (self.run.inner_steps or 0) * step_s
-        speeds = bound_speeds([each.claims.tokens_per_s for each in sample], self.max_speed)
-        return ProgressRate(
-            typical.round, typical.summary.tokens, round_s, self.clock.work_per_s + peers * fmean(speeds)
-        )
+        self.swarm.observe(self.summary, sample, peers, idle)
+        self.useful_sweep_s = self.swarm.find_useful_sweep_s(self.sweep_s)
 
     # ------------------------------------------------------------------ saving and replacing the state
 
     @property
     def inner_state(self) -> dict[str, dict[str, Any]]:
         """The inner optimizer's current state, keyed first by slot and then by parameter name."""
-        found: dict[str, dict[str, Any]] = {}
-        for weight, name in self._names.items():
-            for slot, value in self.optimizer.state.get(weight, {}).items():
-                found.setdefault(slot, {})[name] = value
-        return found
+        return self._inner.slots
 
     @property
     def optimizer_bytes(self) -> int:
         """Size of the inner optimizer's state, in bytes."""
-        return sum(
-            each.numel() * each.element_size()
-            for slot in self.inner_state.values()
-            for each in slot.values()
-            if isinstance(each, Tensor)
-        )
+        values = (each for slot in self.inner_state.values() for each in slot.values())
+        return sum(each.numel() * each.element_size() for each in values if isinstance(each, Tensor))
 
     @property
     def checkpoint_bytes(self) -> int:
@@ -719,7 +619,7 @@ class Replica:
     def capture(self) -> State:
         """Return the complete state for a checkpoint, without copying tensors."""
         extra = self.state.extra | {WEIGHT_KEY: self.work_weight}
-        extra[OPTIMIZER_KEY] = self._optimizer_labels[0]
+        extra[OPTIMIZER_KEY] = self._inner.labels[0]
         for hook in self.state_hooks:
             extra |= hook()
         return replace(self.state, inner=self.inner_state, extra=extra)
@@ -732,15 +632,8 @@ class Replica:
             OutOfMemory: If tensors that this replica does not have yet cannot be allocated. Nothing has changed.
         """
         own = self.state
-        sources = {
-            (slot, name): value
-            for slot, named in (*self._initial_inner.items(), *self._usable_inner(state).items())
-            for name, value in named.items()
-        }
-        old = {(slot, name): value for slot, named in self.inner_state.items() for name, value in named.items()}
-        reused = {key: old[key] for key, value in sources.items() if _can_reuse(old.get(key), value)}
         try:
-            new = {key: self._place_inner(key[1], value) for key, value in sources.items() if key not in reused}
+            inner = self._inner.prepare(state)
             copy_tensors(own.model_tensors, state.model_tensors)
         except (RuntimeError, MemoryError) as error:
             if not is_out_of_memory(error):
@@ -752,10 +645,7 @@ class Replica:
         state = replace(state, origin=state.origin or own.origin)
         for name in (*SCALARS, "counter", "validation", "extra"):
             setattr(own, name, getattr(state, name))
-        self.optimizer.state.clear()
-        for (slot, name), value in sources.items():
-            placed = reused[slot, name].copy_(value) if (slot, name) in reused else new[slot, name]
-            self.optimizer.state[own.weights[name]][slot] = placed
+        self._inner.load(inner)
         for hook in self.load_hooks:
             hook()
         self.weights_status = "trained"
@@ -764,30 +654,6 @@ class Replica:
         self._recent_counts.clear()
         self.clock.begin_round(keep_deadline=True)
         self.reopen()
-
-    def _usable_inner(self, state: State) -> Mapping[str, Mapping[str, Any]]:
-        """Return a state's inner slots, unless another optimizer, or LoRDO with other ranks, has created them."""
-        is_same = state.extra.get(OPTIMIZER_KEY) in (None, *self._optimizer_labels)
-        if "low_rank" in self._unwrapped_optimizer.defaults:
-            # A group that the script adds later is not known yet, so it cannot be compared.
-            names = [self._names.get(each, "") for group in self.optimizer.param_groups for each in group["params"]]
-            saved_shapes = shapes_of(state.inner.get("basis", {}))
-            own_shapes = shapes_of(self._initial_inner.get("basis", {}))
-            is_same &= all(saved_shapes.get(name) == own_shapes.get(name) for name in names)
-        if state.inner and not is_same:
-            logger.warning("the optimizer or its layout has changed, so its state is reset; the weights are kept")
-            return {}
-        return state.inner
-
-    @property
-    def _optimizer_labels(self) -> list[str]:
-        """The values of `OPTIMIZER_KEY` that suit the inner optimizer. The first one is saved."""
-        return getattr(self.optimizer, "state_labels", [type(self._unwrapped_optimizer).__name__])
-
-    @property
-    def _unwrapped_optimizer(self) -> torch.optim.Optimizer:
-        """The inner optimizer itself. The wrapper for offloading holds it as ``optimizer``."""
-        return getattr(self.optimizer, "optimizer", self.optimizer)
 
     def catch_up(self, state: State) -> None:
         """Copy another training state, preserving this peer's own totals and its position in the dataset."""
@@ -817,23 +683,9 @@ class Replica:
         with self.lock.for_update():
             self.state.anchor.update({name: tensor.cpu() for name, tensor in self.state.anchor.items()})
 
-    def _place(self, part: str, name: str, tensor: Tensor) -> Tensor:
-        return offloaded_copy(tensor) if name in self._offload.get(part, ()) else tensor.to(self.device, copy=True)
 
-    def _place_inner(self, name: str, value: Any) -> Any:
-        if isinstance(value, list):
-            return [self._place_inner(name, each) for each in value]
-        if not isinstance(value, Tensor):
-            return deepcopy(value)
-        # As in PyTorch, keep scalars such as the step count on the CPU unless the optimizer runs entirely on the
-        # device.
-        is_fused = self.optimizer.defaults.get("fused") or self.optimizer.defaults.get("capturable")
-        is_counter = not value.ndim and self.state.weights[name].ndim and not is_fused
-        return value.clone() if is_counter else self._place("inner", name, value)
-
-
-def _can_reuse(old: Any, new: Any) -> bool:
-    """Return whether a slot of the inner optimizer can take a new value in place."""
-    if not (isinstance(old, Tensor) and isinstance(new, Tensor)):
-        return False
-    return can_overwrite(old, new) and old.dtype == new.dtype and old.is_contiguous()
+def _create_anchor(weights: Tensors, device: torch.device, offloaded: Collection[str]) -> Tensors:
+    return {
+        name: offloaded_copy(each.detach()) if name in offloaded else each.detach().to(device, copy=True)
+        for name, each in weights.items()
+    }

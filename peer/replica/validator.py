@@ -229,7 +229,7 @@ class Validator:
     def record(self, validation: Validation, training_loss: float = math.nan) -> None:
         """Log a measurement and store it in the training state, unless it is advisory."""
         if not self.is_advisory:
-            self.replica.record_validation(validation)
+            self.replica.state.validation = validation
         best = self.monitor.add(validation, training_loss)
         loss = validation.loss
         self._log(Evaluation(validation.round, self.epoch(), loss, best.loss, best.round, self._took_s))

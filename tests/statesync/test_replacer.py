@@ -55,7 +55,7 @@ def replacer_of(replica: Replica) -> StateReplacer:
 def test_a_loaded_state_equals_the_saved_one_in_every_part() -> None:
     source, target = trained_replica(1.0, 3), trained_replica(2.0, 1, "b")
     claim(source, 7, 700)
-    source.record_validation(Validation(1.5, 7, "data"))
+    source.state.validation = Validation(1.5, 7, "data")
     source.state_hooks.append(lambda: {"cursor": 9})
     saved = replace(source.capture(), generation=4, shard=5)
     target.end_loop()
