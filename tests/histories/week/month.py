@@ -2,17 +2,24 @@
 
 The organizer trains only on the first evening, and then hands its amendments to the server. The exit code is 1 if less
 than 90% of the donated time is in the final model, apart from the time that was rolled back.
+
+To make a month affordable, its rounds stand for six minutes by default. Downloads and sweeps take as long by the clock
+as those of gpt-720m do. A step stands for two or three minutes, and the library's timeouts for six times their length.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import math
 import random
 import sys
+import time
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from statistics import median_low
 from typing import NamedTuple
 from unittest.mock import patch
@@ -20,6 +27,7 @@ from unittest.mock import patch
 import torch
 from torch import Tensor
 
+from benchmarks.harness import Report, log
 from peer.replica.checkpoints import checkpoint_list
 from peer.run import organizer
 from peer.run.amendment import Amendment
@@ -28,12 +36,13 @@ from peer.simulation.virtual_runtime import EPOCH_S
 from peer.system import runtime
 from peer.system.tasks import background
 from tests.histories.task import Model
+from tests.histories.timeline import format_history
 from tests.histories.week import schedule
-from tests.histories.week.invariants import finishers_succeed
+from tests.histories.week.invariants import finishers_succeed, no_count_is_in_doubt, nobody_is_refused_as_harmful
 from tests.histories.week.scale import ROUND_S, ROUNDS_PER_HOUR
 from tests.histories.week.schedule import Session, Volunteer, Week
 from tests.histories.week.task import TracedTask
-from tests.histories.week.world import _Host, _WeekWorld, run_week
+from tests.histories.week.world import Observations, _Host, _WeekWorld, run_week
 from tests.histories.world import Process
 
 MIN_DONATED = 0.9
@@ -48,19 +57,36 @@ ROLLBACK_HOURS = 3.0
 DATA_SHIFT = 0.3
 """Distance by which each change of data moves the optimum of each weight."""
 
+MAX_TRACED_SESSIONS = 250
+"""Beyond this many sessions, only a sample of the steps is traced, because every tracer enlarges the model."""
+
+INVARIANTS = (finishers_succeed, nobody_is_refused_as_harmful, no_count_is_in_doubt)
+"""Those of a week that neither a rollback, nor a change of data, nor the sampling of steps affects."""
+
+COLUMNS = {
+    "volunteers": ("volunteers", "d"),
+    "days": ("days", "d"),
+    "donated hours": ("hours", ",.0f"),
+    "spent training": ("training", ".1%"),
+    "in the final model": ("donated", ".1%"),
+}
+
 
 class Month(NamedTuple):
     """The outcome of a run.
 
     Attributes:
         donated: See `tests.histories.week.invariants.Result`. The time that was rolled back does not count.
+        training: Likewise.
         upgraded: Number of peers that have stopped for the upgrade.
         problems: What has gone wrong.
     """
 
     donated: float
+    training: float
     upgraded: int
     problems: list[str]
+    seen: Observations
 
 
 def generate(volunteers: int, days: int, rounds_per_hour: int, seed: int = 0) -> Week:
@@ -74,7 +100,14 @@ def generate(volunteers: int, days: int, rounds_per_hour: int, seed: int = 0) ->
     members = [Volunteer(tuple(schedule._in_rounds(each, rounds_per_hour)), rng.choice((2, 2, 3))) for each in hours]
     shortened = schedule._shorten_gaps(members, schedule.MAX_GAP_HOURS * rounds_per_hour)
     end = max(each.sessions[-1].start for each in shortened) + 2 * rounds_per_hour
-    return Week(shortened, schedule._estimate_progress(shortened, True, int(end))[1], has_auxiliary=True, seed=seed)
+    return Week(
+        shortened,
+        schedule._estimate_progress(shortened, True, int(end))[1],
+        has_auxiliary=True,
+        seed=seed,
+        real_round_s=3600 / rounds_per_hour,
+        steps_per_tracer=math.ceil(sum(map(len, hours)) / MAX_TRACED_SESSIONS),
+    )
 
 
 class _PhasedTask(TracedTask):
@@ -113,7 +146,9 @@ class _Organizer:
         def change_data(name: str, draft: Amendment) -> Amendment:
             return organizer.with_data(draft, self._newest(server).round, False, [name])
 
-        async with background(*(self._upgrade_when_told(world, each) for each in members)):
+        async with background(
+            self._log_progress(world, server), *(self._upgrade_when_told(world, each) for each in members)
+        ):
             await asyncio.sleep(fifth_s)
             self._amend(world, server, partial(change_data, "second"))
             await asyncio.sleep(fifth_s)
@@ -127,6 +162,18 @@ class _Organizer:
             await asyncio.sleep(fifth_s)
             self._amend(world, server, partial(change_data, "third"))
             await asyncio.Event().wait()
+
+    async def _log_progress(self, world: _WeekWorld, server: _Host) -> None:
+        seen = world.seen
+        while True:
+            await asyncio.sleep(12 * self._hour_s)
+            if server.is_online:
+                held = server.read()
+                steps = seen.week.steps_per_tracer * len(seen.task.ledger.peers)
+                log(
+                    f"after {world.now() / ROUND_S:.0f} rounds, the server holds {held.work.total} of {steps} steps, "
+                    f"and counts {held.counted}; {len(seen.alarms)} alarms, {time.process_time():.0f} CPU seconds"
+                )
 
     def _amend(self, world: _WeekWorld, server: _Host, revise: Callable[[Amendment], Amendment]) -> None:
         store = AmendmentStore(world.run, server.home.amendment(world.run.run_id))
@@ -161,15 +208,35 @@ def run_month(volunteers: int, days: int, rounds_per_hour: int = ROUNDS_PER_HOUR
     told = [each for each in seen.history.lives if NEXT_RELEASE in str(each.error)]
     for life in told:
         life.error = None
-    problems = list(filter(None, finishers_succeed(seen)))
+    problems = [case for invariant in INVARIANTS for case in invariant(seen) if case]
     problems += [f"{each.name} has not followed the rollback" for each in seen.finishers if not each.generation]
     ledger = seen.task.ledger
     first_s, last_s = owner.undone_s
-    undone = ledger.select((first_s <= ledger.periods * ROUND_S) & (ledger.periods * ROUND_S < last_s)).steps
+    wanted = ledger.select((ledger.periods * ROUND_S < first_s) | (last_s <= ledger.periods * ROUND_S)).steps
     undone_s = ROUND_S * sum(len(each.online) - 1 for each in seen.samples if first_s <= each.time_s < last_s)
     finals = [seen.task.measure_work(each.model).steps if each.model else 0 for each in seen.finishers]
-    kept_s = median_low([ledger.sum_time_s(each & ~undone) for each in finals] or [0.0])
-    return Month(kept_s / (seen.online_s - undone_s), len(told), problems)
+    kept_s = median_low([ledger.sum_time_s(each & wanted) for each in finals] or [0.0])
+    online_s = seen.online_s - undone_s
+    return Month(kept_s / online_s, ledger.sum_time_s(wanted) / online_s, len(told), problems, seen)
+
+
+def summarize(month: Month, days: int, rounds_per_hour: int) -> Report:
+    """Return the shares of the donated time, and the alarms that were raised."""
+    volunteers = month.seen.week.volunteers[1:]
+    row = {
+        "volunteers": len(volunteers),
+        "days": days,
+        "hours": month.seen.online_s / ROUND_S / rounds_per_hour,
+        "donated": month.donated,
+        "training": month.training,
+        "upgraded": month.upgraded,
+        "finishers": len(month.seen.finishers),
+        "alarms": Counter(each.record["what"] for each in month.seen.alarms),
+    }
+    notes = [f"{month.upgraded} peers stopped to upgrade, and {len(month.seen.finishers)} were online at the end"]
+    failures = [f"under {MIN_DONATED:.0%} of the donated time is in the final model"] * (month.donated < MIN_DONATED)
+    title = "Two changes of data, an upgrade and a rollback"
+    return Report(title, COLUMNS, [row], notes, failures + month.problems)
 
 
 def main() -> None:
@@ -177,12 +244,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.histories.week.month", description=__doc__)
     parser.add_argument("--volunteers", type=int, default=40)
     parser.add_argument("--days", type=int, default=30)
-    parser.add_argument("--rounds-per-hour", type=int, default=30, help="as gpt-720m has; fewer lose more per session")
+    parser.add_argument("--rounds-per-hour", type=int, default=ROUNDS_PER_HOUR, help="gpt-720m has 30 by default")
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--timeline", type=Path, metavar="FILE", help="file to which to write all events")
+    parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
+    options = parser.parse_args()
     torch.set_num_threads(1)
-    month = run_month(**vars(parser.parse_args()))
-    print(f"{month.donated:.1%} of the donated time in the final model; {month.upgraded} peers stopped to upgrade")
-    sys.exit("\n".join(month.problems) or month.donated < MIN_DONATED)
+    month = run_month(options.volunteers, options.days, options.rounds_per_hour, options.seed)
+    report = summarize(month, options.days, options.rounds_per_hour)
+    print(report.to_json() if options.json else report, flush=True)
+    if options.timeline:
+        options.timeline.write_text("\n".join(format_history(month.seen.history, verbose=True)))
+    sys.exit("\n".join(report.failures) or None)
 
 
 if __name__ == "__main__":

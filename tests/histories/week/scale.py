@@ -1,7 +1,8 @@
 """How a week with gpt-720m is made cheap to simulate. Every setting and timeout that is not named here is the real one.
 
 Measured in rounds, a download, a sweep, `max_lag` and the interval between checkpoints are those of the preset. An hour
-has a third of its rounds by default, so downloads take three times their real share of a session.
+has a third of its rounds by default, so downloads take three times their real share of a session. With a longer
+`real_round_s`, they take fewer rounds, as in a run that has set its `round_seconds` to that value.
 """
 
 from __future__ import annotations
@@ -56,24 +57,24 @@ DOWNLOAD_ROUNDS = _download_bits(PRESET_PARAMETERS) / HOME_UP_BITS_PER_S / PRESE
 """Duration of a download from one volunteer who serves nobody else."""
 
 
-def scale_rate(bits_per_s: float, parameters: int) -> float:
+def scale_rate(bits_per_s: float, parameters: int, real_round_s: float) -> float:
     """Return the rate at which a model is downloaded in as many rounds as gpt-720m is at `bits_per_s`."""
-    return bits_per_s * parameters / PRESET_PARAMETERS * PRESET_ROUND_S / ROUND_S
+    return bits_per_s * parameters / PRESET_PARAMETERS * real_round_s / ROUND_S
 
 
-def exchange_allowance(parameters: int) -> float:
-    """Return the upload in bit/s at which an uncompressed sweep takes `SWEEP_ROUNDS`."""
-    return 32 * parameters / (SWEEP_ROUNDS * ROUND_S)
+def exchange_allowance(parameters: int, real_round_s: float) -> float:
+    """Return the upload in bit/s at which an uncompressed sweep takes as many rounds as one of gpt-720m."""
+    return 32 * parameters / (SWEEP_ROUNDS * PRESET_ROUND_S / real_round_s * ROUND_S)
 
 
 @contextmanager
-def scaled_library(parameters: int) -> Iterator[None]:
+def scaled_library(parameters: int, real_round_s: float) -> Iterator[None]:
     """Scale the library's sizes down to a model of this many parameters, and let it poll less often."""
     charge = WriteBudget.charge
-    checkpoint_bytes = int(PRESET_CHECKPOINT_BYTES * ROUND_S / PRESET_ROUND_S)
+    checkpoint_bytes = int(PRESET_CHECKPOINT_BYTES * ROUND_S / real_round_s)
     values: dict[str, object] = {
         "peer.statesync.blocks.BLOCK_ELEMENTS": parameters // BLOCKS,
-        "peer.statesync.fetcher.MIN_BITS_PER_S": scale_rate(fetcher.MIN_BITS_PER_S, parameters),
+        "peer.statesync.fetcher.MIN_BITS_PER_S": scale_rate(fetcher.MIN_BITS_PER_S, parameters, real_round_s),
         "peer.averaging.slices.MAX_SLICES": SLICES,
         "peer.averaging.exchange_driver.MIN_FRAME_BYTES": 4 * parameters // SLICES,
         "peer.membership.member_list.MemberList._write_file": lambda _: asyncio.sleep(0),  # for `peer top`

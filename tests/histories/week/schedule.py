@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from tests.histories.generate import draw_batches
-from tests.histories.week.scale import DOWNLOAD_ROUNDS, ROUNDS_PER_HOUR
+from tests.histories.week.scale import DOWNLOAD_ROUNDS, PRESET_ROUND_S, ROUNDS_PER_HOUR
 
 FIRST_LARGE_SEED = 1000
 """The weeks from this seed on have 20 to 40 peers, and the earlier ones have 2 to 8."""
@@ -80,6 +80,8 @@ class Week:
         tokens: The run's budget of work, if any.
         validation: See `tests.histories.generate.Plan`.
         habits: The entries of `HABITS` from which the sessions were drawn.
+        real_round_s: The time for which a round stands in transfers and in the checkpoints' write budget.
+        steps_per_tracer: Only one in this many steps of each peer is traced, and stands for all of them.
     """
 
     volunteers: tuple[Volunteer, ...]
@@ -90,6 +92,8 @@ class Week:
     non_iid: bool = False
     habits: tuple[str, ...] = ()
     seed: int = 0
+    real_round_s: float = PRESET_ROUND_S
+    steps_per_tracer: int = 1
 
 
 def generate(seed: int, rounds_per_hour: int = ROUNDS_PER_HOUR) -> Week:

@@ -47,14 +47,16 @@ class TracedTask(Task):
         ledger: The steps that all peers have taken. Its periods are rounds.
     """
 
-    def __init__(self, week: Week, max_steps: int) -> None:
+    def __init__(self, week: Week, max_tracers: int) -> None:
         seed = week.seed
         peers = len(week.volunteers)
         super().__init__(seed, peers, 1, 1, 30.0, 2.0, 0.2 if week.non_iid else 0.0, same_init=True, has_frozen=False)
         normal = partial(torch.randn, BLOCKS, GROUP_ELEMENTS, generator=torch.Generator().manual_seed(seed))
-        steps_s = [ROUND_S / each.steps_per_round for each in week.volunteers]
-        self.ledger = Ledger([each.batch for each in week.volunteers], steps_s, ROUND_S)
-        self._start = torch.zeros(BLOCKS, GROUP_ELEMENTS * (1 + math.ceil(max_steps / BLOCKS / GROUP_ELEMENTS)))
+        self._steps_per_tracer = week.steps_per_tracer
+        self._steps = [0] * peers
+        steps_s = [week.steps_per_tracer * ROUND_S / each.steps_per_round for each in week.volunteers]
+        self.ledger = Ledger([week.steps_per_tracer * each.batch for each in week.volunteers], steps_s, ROUND_S)
+        self._start = torch.zeros(BLOCKS, GROUP_ELEMENTS * (1 + math.ceil(max_tracers / BLOCKS / GROUP_ELEMENTS)))
         self._start[:, :GROUP_ELEMENTS] = self.norm * normal()
         self._common = self._start[:, :GROUP_ELEMENTS] + _DISTANCES * normal()
         self._own = [self._common + self.heterogeneity * _DISTANCES * normal() for _ in range(peers)]
@@ -69,8 +71,10 @@ class TracedTask(Task):
         noise = self.noise * _NOISE * torch.randn(errors.shape, generator=generator)
         gradient = model["w"].grad = torch.zeros_like(self._start)
         gradient[:, :GROUP_ELEMENTS] = size * _CURVATURES * errors + math.sqrt(size) * noise
-        column, index = divmod(self.ledger.add_step(peer, runtime.uptime()), BLOCKS)
-        gradient[_ROWS[index], GROUP_ELEMENTS + column] = -TRACER / LR
+        self._steps[peer] += 1
+        if (self._steps[peer] + peer) % self._steps_per_tracer == 0:
+            column, index = divmod(self.ledger.add_step(peer, runtime.uptime()), BLOCKS)
+            gradient[_ROWS[index], GROUP_ELEMENTS + column] = -TRACER / LR
         return _loss(errors)
 
     def measure_work(self, model: Model) -> Work:

@@ -106,7 +106,7 @@ def run_week(
     sessions = [(each.steps_per_round, session) for each in week.volunteers for session in each.sessions]
     deadline = max(each.end + 1 if each.end < math.inf else each.start + OVERTIME_ROUNDS for _, each in sessions)
     max_steps = sum(1 + speed * (min(session.end, deadline) - session.start + 1) for speed, session in sessions)
-    task = task_class(week, int(max_steps))
+    task = task_class(week, math.ceil(int(max_steps) / week.steps_per_tracer))
     seen = Observations(week, task, History(_plan(week, task)))
 
     async def run(folder: str) -> None:
@@ -118,7 +118,7 @@ def run_week(
         tempfile.TemporaryDirectory(prefix="history-", dir=_MEMORY_DISK) as folder,
         system_hooks(),
         _own_garbage(),
-        scale.scaled_library(task.parameters),
+        scale.scaled_library(task.parameters, week.real_round_s),
     ):
         run_virtual(run(folder), week.seed)
     return seen
@@ -292,7 +292,8 @@ class _Host(Machine):
 
     def _transfer_s(self, size_bytes: int, home_bits_per_s: float) -> float:
         bits_per_s = scale.SERVER_BITS_PER_S if self.is_auxiliary else home_bits_per_s
-        return 8 * size_bytes / scale.scale_rate(bits_per_s, self.world.seen.task.parameters)
+        seen = self.world.seen
+        return 8 * size_bytes / scale.scale_rate(bits_per_s, seen.task.parameters, seen.week.real_round_s)
 
     def _come_online(self) -> None:
         self.world.history.note(self.plan.name, "fault", "comes online")
@@ -314,10 +315,11 @@ class _HostProcess(Process):
     def __init__(self, host: _Host, life: Life) -> None:
         super().__init__(host, life)
         world = host.world
+        allowance = scale.exchange_allowance(world.seen.task.parameters, world.seen.week.real_round_s)
         config = peer.SwarmConfig(
             link=world.run.link() if host.plan.uses_link else None,
             serve=host.plan.serve,
-            max_upload=None if host.is_auxiliary else scale.exchange_allowance(world.seen.task.parameters),
+            max_upload=None if host.is_auxiliary else allowance,
         )
         network = _HostNetwork(self)
         self.swarm = peer.Swarm(
