@@ -151,7 +151,7 @@ class Optimizer(torch.optim.Optimizer):
         self._overwrites = OverwriteGuard(_find_wrapped(self._weights, optimizer), self._replica)
         self._batches = BatchFingerprint(model)
         if is_leader:
-            swarm.node.pause_hooks.append(self._batches.stop)
+            swarm.node.life.pause_hooks.append(self._batches.stop)
         self._notice_end()
         if is_leader:
             _warn_of_other_optimizers(self._weights, optimizer, swarm.run.outer)

@@ -28,6 +28,7 @@ from peer.net.dht import KNOWN_FILE
 from peer.net.join_link import JoinLink
 from peer.net.link_scope import describe_scope
 from peer.net.network import InternetNetwork
+from peer.node.announcer import Announcer
 from peer.node.config import SwarmConfig
 from peer.node.node import Node
 from peer.node.verdict import Outcome
@@ -202,12 +203,12 @@ class Swarm:
         the peers have the same model, and if that model is far worse than an earlier one. In the last two cases, a
         warning gives the reason.
         """
-        return self._leader.is_one_model if self._leader else self.node.verdict.outcome is Outcome.ONE_MODEL
+        return self._leader.is_one_model if self._leader else self.node.life.verdict.outcome is Outcome.ONE_MODEL
 
     @property
     def end(self) -> Stop | None:
         """The `Stop` event that records the final round and why the peer left, or None if it has not left yet."""
-        return (self._leader or self.node).end
+        return (self._leader or self.node.life).end
 
     @property
     def node(self) -> Node:
@@ -260,7 +261,7 @@ class Swarm:
                 exceptions.
         """
         if not self._leader:
-            self.node.pause_hooks.append(hook)
+            self.node.life.pause_hooks.append(hook)
 
     def open(self) -> Self:
         """Open the swarm without a ``with`` block, for example to read `run` before building the model.
@@ -478,7 +479,7 @@ class Swarm:
         if self._is_stopped:
             self.stop()
         try:
-            await self._node.open()
+            await self._node.life.open()
         except BaseException as error:
             await run_in_thread("closing", partial(self._close, error))
             raise
@@ -540,12 +541,12 @@ class AsyncSwarm(Swarm):
 
     async def wait_stopping(self) -> None:
         """Wait until the peer starts shutting down."""
-        await self.node.stopping.wait()
+        await self.node.life.stopping.wait()
 
 
 def reopen(swarm: Swarm) -> Swarm:
     """Open a swarm even if it has been closed, so that a new optimizer can resume the run."""
-    has_ended = swarm._leader is not None or (swarm._node is not None and swarm._node.end is not None)
+    has_ended = swarm._leader is not None or (swarm._node is not None and swarm._node.life.end is not None)
     if has_ended and swarm._background is None and not swarm._is_scoped:
         swarm._node = swarm._leader = swarm.job = swarm._secret_seed = None
         swarm.as_trained = nullcontext
@@ -620,7 +621,7 @@ def _default_logging() -> Iterator[None]:
 
 def _print_link_unless_logged(link: str) -> None:
     """Print the join link to stderr if the program's logging hides the node's message. Nobody can join without it."""
-    if link and not is_printed(logging.getLogger(Node.__module__), logging.INFO):
+    if link and not is_printed(logging.getLogger(Announcer.__module__), logging.INFO):
         lines = [f"other peers can join with:\n  {link}"]
         if bootstraps := JoinLink.parse(link).bootstraps:
             lines.insert(0, f"the join link {describe_scope(bootstraps)}")

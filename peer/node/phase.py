@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from enum import StrEnum
 
+TICK_S = 1.0
+"""Interval at which the node checks what sends no notification, such as the time of day and the files in its home."""
+
 
 class Phase(StrEnum):
     """What a node is doing. docs/concepts.md describes each phase."""

@@ -170,7 +170,7 @@ class Stepper:
         replica = self.replica
 
         def seconds_left() -> float:
-            if not replica.min_step_s or self._node.is_leaving or not replica.may_step:
+            if not replica.min_step_s or self._node.life.is_leaving or not replica.may_step:
                 return 0.0
             return self._step_due_s + replica.min_step_s - runtime.monotonic()
 
@@ -196,7 +196,7 @@ class Stepper:
         is_save_due = checkpoints.is_due
         is_measured = False
         if (validator.is_due or (is_save_due and checkpoints.has_skipped_best)) and replica.stage < Stage.ENDED:
-            is_measured = validator.validate(stats.loss, lambda: self._node.is_leaving)
+            is_measured = validator.validate(stats.loss, lambda: self._node.life.is_leaving)
         if is_save_due and replica.weights_status == "trained":
             checkpoints.save_in_background(replica.capture(), is_measured)
         elif is_measured:

@@ -121,7 +121,7 @@ class Intrusion(Fault):
         run = world.run
         replica = node.components.replica
         state = replica.state
-        node._gate._check = lambda: None
+        node.life._gate._check = lambda: None
         if replica.weights_status != "trained":
             return
         state.generation = node.members.amendment.generation

@@ -11,7 +11,7 @@ from peer.membership.quorum import Quorum
 from peer.net.records.summary import StateSummary
 from peer.node import ending
 from peer.node.health import HealthMonitor
-from peer.node.node import Node
+from peer.node.life_cycle import LifeCycle
 from peer.node.verdict import Outcome, Verdict, has_agreed
 from peer.progress.fingerprint import Projection
 from peer.progress.stage import Stage
@@ -27,21 +27,21 @@ Mutation = Callable[[], AbstractContextManager[None]]
 @contextmanager
 def success_by_default() -> Iterator[None]:
     """A peer that resumes after the others have finished skips the final averaging, and reports success."""
-    real_resume = Node._resume
+    real_resume = LifeCycle._resume
 
-    async def resume(node: Node) -> None:
-        parts = node._parts
-        if not node._gate.closed.is_set():
-            return await real_resume(node)
-        await node._gate.wait()
-        await node.members.refresh()
-        if all(each.summary.stage is Stage.TRAINING for each in node.members.live):
-            return await real_resume(node)
+    async def resume(life: LifeCycle) -> None:
+        parts = life._parts
+        if not life._gate.closed.is_set():
+            return await real_resume(life)
+        await life._gate.wait()
+        await life.members.refresh()
+        if all(each.summary.stage is Stage.TRAINING for each in life.members.live):
+            return await real_resume(life)
         parts.ending._verdict = Verdict(Outcome.ONE_MODEL, "")
         await parts.replica.queue.run(lambda _: parts.replica.set_round(parts.replica.status.rounds))
         await parts.replica.queue.run(lambda _: parts.replica.conclude(Stage.FINAL))
 
-    with patch.object(Node, "_resume", resume):
+    with patch.object(LifeCycle, "_resume", resume):
         yield
 
 

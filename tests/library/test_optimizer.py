@@ -146,7 +146,7 @@ def test_a_peer_that_leaves_at_the_end_of_a_round_changes_nothing_after_saving(t
         opt = peer.Optimizer(swarm, model := small_cnn(), optim.AdamW(model.parameters()))
         train(model, opt, range(2))
         swarm.stop()
-        wait_until(lambda: swarm.node.phase is Phase.LEAVING)  # saving awaits the round's last step
+        wait_until(lambda: swarm.node.life.phase is Phase.LEAVING)  # saving awaits the round's last step
         train(model, opt, range(2, 3))
     saved = checkpoint_list.select(tmp_path, "latest")
     assert (saved.step, saved.round) == (3, opt.progress.round)

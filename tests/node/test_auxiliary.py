@@ -339,5 +339,5 @@ async def test_the_shared_link_also_leads_to_a_second_auxiliary_peer(tmp_path: P
     swarm = AuxiliarySwarm(tmp_path)
     (name,) = swarm.start_members(1)
     await swarm.until(lambda: swarm.events(name, "start"))
-    assert {f"{each}:1" for each in SERVERS} <= set(swarm.peers[name].swarm.node.link.bootstraps)
+    assert {f"{each}:1" for each in SERVERS} <= set(swarm.peers[name].swarm.node.life.access.link.bootstraps)
     await swarm.stop()

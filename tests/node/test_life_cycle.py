@@ -215,9 +215,9 @@ async def test_stop_while_the_network_is_busy(
 
 
 TASKS = (
-    "Node._watch",
-    "Node._follow_amendments",
-    "Node._follow_swarm",
+    "LifeCycle._watch",
+    "LifeCycle._follow_amendments",
+    "LifeCycle._follow_swarm",
     "MemberList.run",
     "StateServer.run",
     "Averager.run",

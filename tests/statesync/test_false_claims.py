@@ -12,7 +12,7 @@ from peer.errors import ConfigError
 from peer.net.memory_network import MemoryHub
 from peer.net.records.member import Member
 from peer.net.wire.peer_pb2 import Message
-from peer.node.node import MAX_SHARD_CHANGES
+from peer.node.life_cycle import MAX_SHARD_CHANGES
 from peer.progress.validation import Validation
 from peer.statesync.sync import BUSY_S
 from tests.statesync.fake_donor import RUN, FakeDonor, refuse_calls, start_donors

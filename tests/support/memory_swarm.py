@@ -190,7 +190,7 @@ class VirtualPeer:
     @property
     def phase(self) -> str:
         """The phase of the node, or "" before the swarm has been opened."""
-        return self.swarm.node.phase.value if self.records else ""
+        return self.swarm.node.life.phase.value if self.records else ""
 
     @property
     def verdict(self) -> str:
