@@ -54,7 +54,7 @@ def main() -> None:
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--model", default="gpt-125m", help="(default: %(default)s)")
     parser.add_argument("--sweeps", type=float, default=2.0, help="length of the measurement (default: %(default)s)")
-    parser.add_argument("--baseline", metavar="COMMIT", help="also measure this commit; 0.8.0 is 0423c875")
+    parser.add_argument("--baseline", metavar="COMMIT", help="also measure this commit")
     run_benchmark(parser, measure)
 
 

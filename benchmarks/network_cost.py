@@ -56,7 +56,7 @@ def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--mbit", type=int, action="append", help="only this bandwidth; repeatable")
-    parser.add_argument("--baseline", metavar="COMMIT", help="also measure this commit; 0.8.0 is 0423c875")
+    parser.add_argument("--baseline", metavar="COMMIT", help="also measure this commit")
     parser.add_argument("--seconds", type=float, default=15.0, help="duration of each of the two measurements")
     run_benchmark(parser, measure)
 

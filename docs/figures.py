@@ -5,8 +5,8 @@ A page marks each of them with a function of this module and the names of its re
     <!-- figure: table(exchange) -->
     <!-- end -->
 
-The text in between is replaced by the function's output and, except in the main README, a link to each result.
-`commands()` takes no names, and lists the command of every result.
+The text in between is replaced by the function's output. Except in the main README, a table links to its results.
+`commands()` takes no names, and lists the version and the command of every result.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ from docs.charts import Curve, Speedups, loss_curves, speedup_bars
 from peer.simulation.results import interpolate_speedup
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGES = ("README.md", "docs/*.md", "benchmarks/README.md")
+COMMANDS_PAGE = "benchmarks/README.md"
+PAGES = ("README.md", "docs/*.md", COMMANDS_PAGE)
 RESULTS = Path("benchmarks", "results")
 PICTURES = Path("docs", "pictures")
 BLOCK = re.compile(
@@ -286,11 +287,6 @@ def race_chart(*reports: Result) -> Chart:
     return Chart(loss_curves(title, subtitle, panels, alone, 1.4), f"{title}, with peerloom, DiLoCo, hivemind and DDP")
 
 
-def race_runs(first: Result, *others: Result) -> str:
-    """Return all runs of race.py. The single machine is the same in every report."""
-    return table(first, *({**each, "rows": [row for row in each["rows"] if row["peers"] > 1]} for each in others))
-
-
 def _best_of_race(reports: Sequence[Result]) -> list[dict[str, Any]]:
     """Return each method's best run with the first seed, with the "losses" of its setting by seed and their "mean"."""
     runs: dict[tuple[str, str], dict[tuple[str, int], Row]] = defaultdict(dict)
@@ -319,11 +315,6 @@ def long_run_chart(swarm: Result, *alone: Result) -> Chart:
     homes, machines = ({row["run"]: row["curves"] for row in rows if "curves" in row} for rows in (swarm["rows"], best))
     title = "Validation loss during the long run"
     return Chart(loss_curves(title, swarm["title"], {"": homes}, machines, 1.5), title)
-
-
-def long_run_sample(swarm: Result) -> str:
-    """Return the text that the swarm's exported model has generated, as a quotation."""
-    return textwrap.indent(wrap(" ".join(swarm["rows"][-1]["sample"].split())), "> ")
 
 
 def nodes(comparison: Result) -> str:
@@ -357,31 +348,57 @@ def weeks(*reports: Result) -> str:
     return markdown(columns, rows)
 
 
-def codec_yield(report: Result) -> str:
-    """Return the first part of exchange.py."""
-    return paragraphs(markdown(report["columns"], [row for row in report["rows"] if "yield" in row]), remarks(report))
+def codec(report: Result) -> str:
+    """Return the two parts of exchange.py, without the comparison of `--baseline`."""
+    columns = {name: column for name, column in report["columns"].items() if column[0] != "ratio"}
+    yields = [row for row in report["rows"] if "yield" in row]
+    costs = [row for row in report["rows"] if "yield" not in row]
+    return paragraphs(markdown(columns, yields), markdown(columns, costs), remarks(report))
 
 
-def codec_cost(report: Result) -> str:
-    """Return the second part of exchange.py."""
-    return markdown(report["columns"], [row for row in report["rows"] if "yield" not in row])
+def auxiliary(report: Result) -> str:
+    """Return the table of auxiliary.py, without the comparison of `--baseline`."""
+    columns = {name: column for name, column in report["columns"].items() if column[0] not in ("version", "ratio")}
+    return table({**report, "columns": columns, "rows": report["rows"][-1:]})
+
+
+def allowance(*reports: Result) -> str:
+    """Return the swarm "allowance" of home_swarm.py, with one value per report in each cell."""
+    columns = {"run": ("run", ""), "sweeps": ("sweeps", ".0f"), "allowance used": ("used", ".0%")}
+    rows = [
+        {"run": same[0]["run"], "sweeps": [row["sweeps"] for row in same], "used": [row["used"] for row in same]}
+        for same in zip(*(report["rows"] for report in reports), strict=True)
+    ]
+    return markdown(columns, rows)
+
+
+def refusals(report: Result) -> str:
+    """Return one row for all swarms of refusals.py that have the same size."""
+    sizes: dict[int, list[Row]] = defaultdict(list)
+    for row in report["rows"]:
+        sizes[row["peers"]].append(row)
+    columns = {
+        "peers": ("peers", "d"),
+        "exchanges": ("exchanges", ",d"),
+        "refused in the worst swarm": ("refused", ".1%"),
+        "peers named": ("accused", "d"),
+        "models replaced": ("replacements", "d"),
+    }
+    rows = [
+        {"peers": peers, "refused": max(row["refused"] for row in swarms)}
+        | {key: sum(row[key] for row in swarms) for key in ("exchanges", "accused", "replacements")}
+        for peers, swarms in sizes.items()
+    ]
+    return table({**report, "columns": columns, "rows": rows})
 
 
 def attacks(report: Result) -> str:
-    """Return what the faults and the attacks of poison.py cost, and what a healthy swarm refuses."""
+    """Return what the deliberate attacks of poison.py cost."""
     healthy, *rows = report["rows"]
     backdoor = next(row for row in rows if row["attack"] == "backdoor")
-    columns = {
-        "change in loss": ("change", "+.1%"),
-        "named by an alarm": ("is_named", ""),
-        "refused among healthy peers": ("refused", ".1%"),
-        "healthy peers named": ("distrusted", "d"),
-    }
+    columns = {"attack": ("attack", ""), "change in loss": ("change", "+.1%"), "named by an alarm": ("is_named", "")}
     return paragraphs(
-        wrap(f"Six healthy peers alone refuse {healthy['refused']:.1%} of their exchanges."),
-        markdown({"fault": ("attack", ""), **columns}, [row for row in rows if row["is_fault"]]),
-        "**The promise does not cover these:**",
-        markdown({"attack": ("attack", ""), **columns}, [row for row in rows if not row["is_fault"]]),
+        markdown(columns, [row for row in rows if not row["is_fault"]]),
         wrap(f"The backdoor lowers the loss on its text from {healthy['backdoor']:.2f} to {backdoor['backdoor']:.2f}."),
         remarks(report),
     )
@@ -431,14 +448,14 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "speedup_chart": speedup_chart,
     "race": race,
     "race_chart": race_chart,
-    "race_runs": race_runs,
     "long_run": long_run,
     "long_run_chart": long_run_chart,
-    "long_run_sample": long_run_sample,
     "nodes": nodes,
     "weeks": weeks,
-    "codec_yield": codec_yield,
-    "codec_cost": codec_cost,
+    "codec": codec,
+    "auxiliary": auxiliary,
+    "allowance": allowance,
+    "refusals": refusals,
     "attacks": attacks,
     "checkpoints": checkpoints,
     "membership": membership,
@@ -487,19 +504,19 @@ def wrap(text: str, indent: str = "") -> str:
     return textwrap.fill(text, 120, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
 
 
-def link_result(path: Path, recorded: Mapping[str, Any], page: Path) -> str:
-    """Return a link to a result file, followed by the version that was measured."""
-    version = recorded["version"] + (" with uncommitted changes" if recorded["is_dirty"] else "")
-    return f"[{path.stem}]({os.path.relpath(path, page.parent)}), version {version}"
+def link_result(path: Path, page: Path) -> str:
+    """Return a link to a result file."""
+    return f"[{path.stem}]({os.path.relpath(path, page.parent)})"
 
 
 def list_commands(root: Path, page: Path) -> str:
-    """Return a table of all results, with the commands that have produced them."""
-    records = {path: json.loads(path.read_text()) for path in sorted((root / RESULTS).glob("*.json"))}
-    rows = [
-        {"result": link_result(path, each, page), "command": f"`{each['command']}`"} for path, each in records.items()
-    ]
-    return markdown({"result": ("result", ""), "command": ("command", "")}, rows)
+    """Return a table of all results, with the version that was measured and the command."""
+    rows = []
+    for path in sorted((root / RESULTS).glob("*.json")):
+        recorded = json.loads(path.read_text())
+        version = recorded["version"] + (" with uncommitted changes" if recorded["is_dirty"] else "")
+        rows.append({"result": link_result(path, page), "version": version, "command": f"`{recorded['command']}`"})
+    return markdown({heading: (heading, "") for heading in ("result", "version", "command")}, rows)
 
 
 # ---------------------------------------------------------------- pages
@@ -524,13 +541,14 @@ def generate_page(page: Path, root: Path) -> dict[Path, str]:
             return paragraphs(block["marker"], list_commands(root, page), "<!-- end -->")
         function = FIGURES[block["figure"]]
         paths = result_files(block, root)
-        records = {path: json.loads(path.read_text()) for path in paths}
-        figure = function(*(each["result"] for each in records.values()))
+        figure = function(*(json.loads(path.read_text())["result"] for path in paths))
         if isinstance(figure, Chart):
             picture = root / PICTURES / f"{block['figure']}.svg"
             files[picture] = figure.svg
             figure = f"![{figure.description}]({os.path.relpath(picture, page.parent)})"
-        sources = f"<sub>Raw: {'; '.join(link_result(path, each, page) for path, each in records.items())}</sub>"
+            return paragraphs(block["marker"], figure, "<!-- end -->")
+        commands = f"[version and command]({os.path.relpath(root / COMMANDS_PAGE, page.parent)}#the-recorded-commands)"
+        sources = f"<sub>Raw: {', '.join(link_result(path, page) for path in paths)}; {commands}</sub>"
         return paragraphs(block["marker"], figure, "" if page == root / "README.md" else sources, "<!-- end -->")
 
     files[page] = BLOCK.sub(replace, page.read_text())

@@ -76,11 +76,10 @@ def test_the_readme_lists_exactly_the_benchmarks_that_exist() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_benchmark_has_help_and_a_section_in_the_readme(name: str) -> None:
+def test_every_benchmark_has_help(name: str) -> None:
     ended = run(name, "--help")
     assert ended.returncode == 0, ended.stderr
     assert "--json" in ended.stdout
-    assert f"\n## {name}.py\n" in (ROOT / "benchmarks" / "README.md").read_text()
 
 
 @pytest.mark.slow

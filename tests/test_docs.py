@@ -18,7 +18,7 @@ from peer.net.records.summary import StateSummary
 from peer.net.wire.peer_pb2 import DESCRIPTOR
 from peer.simulation.config import ALGORITHMS, SYNCHRONOUS, Graph, Grid
 from peer.simulation.network_model import Links
-from tests.support.markdown import ROOT, rows, section
+from tests.support.markdown import ROOT, SIMULATOR_PAGE, rows, section
 
 REASON_POSITIONS = {"Refusal": 0, "ProtocolError": 0, "mark_lost": 0, "Skip": 2}
 """Functions and classes that take a reason, and its argument position."""
@@ -121,25 +121,25 @@ def test_every_scenario_has_a_test_or_says_why_it_has_none() -> None:
         assert names(cell) or "not applicable" in behavior, failure
 
 
-# ---------------------------------------------------------------- lab.md
+# ---------------------------------------------------------------- the simulator
 
 
 def test_every_algorithm_and_graph_of_the_simulator_is_documented() -> None:
-    assert {name for row in rows("lab.md", "Algorithms") for name in names(row[0])} == set(ALGORITHMS)
-    graphs = section("lab.md", "Algorithms").partition("`--graph`")[2].partition("In a grid")[0]
+    assert {name for row in rows(SIMULATOR_PAGE, "Algorithms") for name in names(row[0])} == set(ALGORITHMS)
+    graphs = section(SIMULATOR_PAGE, "Algorithms").partition("`--graph`")[2].partition("In a grid")[0]
     assert names(graphs) == set(get_args(Graph))
 
 
 def test_documented_outer_constants_match_the_code() -> None:
-    constants = {row[0].strip("`"): row[2] for row in rows("lab.md", "Algorithms")}
+    constants = {row[0].strip("`"): row[2] for row in rows(SIMULATOR_PAGE, "Algorithms")}
     for name in ("gasloc", "diloco", "diloco-4bit"):
         outer = asdict(SYNCHRONOUS[name])
         assert constants[name] == f"η {outer['lr']:g}, γ {outer['momentum']:g}"
 
 
 def test_documented_links_file_and_grid_can_be_parsed(tmp_path: Path) -> None:
-    (tmp_path / "links.toml").write_text(example("lab.md", "Time", "[[peers]]"))
+    (tmp_path / "links.toml").write_text(example(SIMULATOR_PAGE, "Time", "[[peers]]"))
     assert [link.up_mbit for link in Links.load(tmp_path / "links.toml", 9).peers] == [20.0] * 7 + [1.0, 20.0]
-    (tmp_path / "grid.toml").write_text(example("lab.md", "Grids", "[[run]]"))
+    (tmp_path / "grid.toml").write_text(example(SIMULATOR_PAGE, "Grids", "[[run]]"))
     grid = Grid.load(tmp_path / "grid.toml")
     assert (grid.seeds, len(grid.experiments)) == ((0, 1, 2), 3 * (1 + 4))

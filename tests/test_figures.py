@@ -45,7 +45,7 @@ def test_the_results_state_limitations_instead_of_failed_checks() -> None:
     failures = "".join(
         str(json.loads(each.read_text())["result"]["failures"]) for each in ROOT.glob(f"{RESULTS}/weeks*")
     )
-    text = page.partition("## A week of volunteers")[2].partition("\n## ")[0]
+    text = page.partition("# A week of volunteers\n")[2].partition("\n#")[0]
     assert set(re.findall(r"seed (\d+)", failures)) == set(re.findall(r"seed (\d+)", text))
 
 
@@ -74,13 +74,13 @@ def test_a_block_is_replaced_once_its_result_is_recorded(tmp_path: Path) -> None
         "| c |  |",
         "- a note",
         "- **Failed check:** too slow",
-        "<sub>Raw: [codec](results/codec.json), version 1.2</sub>",
+        "<sub>Raw: [codec](results/codec.json); [version and command](README.md#the-recorded-commands)</sub>",
         "<!-- end -->",
         "After",
         "<!-- figure: commands() -->",
-        "| result | command |",
-        "| --- | --- |",
-        "| [codec](results/codec.json), version 1.2 | `python x.py` |",
+        "| result | version | command |",
+        "| --- | --- | --- |",
+        "| [codec](results/codec.json) | 1.2 | `python x.py` |",
         "<!-- end -->",
     ]
     assert not figures.updated_files(tmp_path)
@@ -175,7 +175,13 @@ def test_the_first_seed_selects_the_setting_of_a_method_in_the_race() -> None:
         "| Fast network | peerloom | 2.100 | 2.000, 2.400, 1.900 |",
         "| Slow network | torchft DiLoCo | 3.000 |  |",
     ]
-    assert figures.race_runs(*reports).splitlines()[4:] == ["| alone |", *4 * ["| peerloom |"], *2 * ["| diloco |"]]
+
+
+def test_a_summary_of_honest_swarms_does_not_hide_the_worst() -> None:
+    keys = ("peers", "exchanges", "refused", "accused", "replacements")
+    rows = [dict(zip(keys, each, strict=True)) for each in [(2, 10, 0.0, 0, 1), (2, 30, 0.1, 1, 1), (3, 5, 0.0, 0, 0)]]
+    summary = figures.refusals(json.loads(Report("Honest", {}, rows).to_json()))
+    assert summary.splitlines()[4:] == ["| 2 | 40 | 10.0% | 1 | 2 |", "| 3 | 5 | 0.0% | 0 | 0 |"]
 
 
 def test_the_races_panels_have_the_same_axes_and_the_same_baseline() -> None:
@@ -196,7 +202,7 @@ def test_a_chart_is_a_file_that_can_be_out_of_date(tmp_path: Path, monkeypatch: 
         (tmp_path / folder).mkdir(parents=True)
     (tmp_path / RESULTS / "a.json").write_text('{"command": "x", "version": "1", "is_dirty": true, "result": 7}')
     page, picture = tmp_path / "docs" / "results.md", tmp_path / figures.PICTURES / "bars.svg"
-    page.write_text("<!-- figure: bars(a) -->\n<!-- end -->\n")
+    page.write_text("<!-- figure: bars(a) -->\n<!-- end -->\n<!-- figure: commands() -->\n<!-- end -->\n")
     page.write_text(figures.updated_files(tmp_path)[page])
     assert "![Bars](pictures/bars.svg)" in page.read_text() and "uncommitted changes" in page.read_text()
     picture.write_text("<svg>6</svg>")

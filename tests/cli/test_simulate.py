@@ -18,7 +18,7 @@ from peer.simulation import config, results
 from peer.simulation.plots import CHARTS
 from peer.simulation.results import FILE
 from tests.simulation.simulate_command import TEXT, TINY, files, simulate, start
-from tests.support.markdown import rows, section
+from tests.support.markdown import SIMULATOR_PAGE, rows, section
 from tests.support.process_swarm import DEADLINE_S, Processes
 
 
@@ -61,9 +61,9 @@ def test_json_output_is_the_outcome_of_the_simulation(base: Path, first: Result)
 def test_the_results_file_has_the_documented_keys_and_units(base: Path, first: Result) -> None:
     written = json.loads((base / "first" / FILE).read_text())
     outcome = written["outcome"]
-    introduction = section("lab.md", "Output").partition("\n|")[0]
+    introduction = section(SIMULATOR_PAGE, "Output").partition("\n|")[0]
     assert {f"`{key}`" for key in written} <= set(re.findall(r"`\w+`", introduction))
-    assert outcome.keys() == {key for row in rows("lab.md", "Output") for key in re.findall(r"`(\w+)`", row[0])}
+    assert outcome.keys() == {key for row in rows(SIMULATOR_PAGE, "Output") for key in re.findall(r"`(\w+)`", row[0])}
     assert outcome["tokens"] == 3 * 3 * 2 * 2 * 16  # peers, rounds, steps, sequences and their length
     assert outcome["max_speedup"] == len(outcome["heldout_peers"]) == 3
     assert outcome["heldout_average"] == pytest.approx(math.log(257), rel=0.2)  # nats, after hardly any training
