@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Fuzz the network parsers for crashes, excessive CPU time and memory growth.
 
-README.md in this folder explains the table.
+Mutated messages are passed to every parser that handles network input. Exits with 1 if an input raises an unexpected
+exception or takes too much CPU time, or if memory grows too much.
 """
 
 from __future__ import annotations

@@ -2,7 +2,10 @@
 """Measure how continual process, disk and network faults affect training.
 
 Real daemons on an emulated network, first with faults drawn from a seed, then without. The exit status is 1 when a
-daemon hung or failed, or when only one side of an exchange applied it. README.md in this folder explains the table.
+daemon hung or failed, or when only one side of an exchange applied it.
+
+A fault is injected about every 15 seconds: a killed or suspended process, a connection reset, a full disk, a partition,
+the failure of a bootstrap node, or the replacement of a peer. The run without faults has as many live peers on average.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ REASONS = {
     "shapes": ("joiner", "The donor's parameters or buffers do not match the model."),
     "self": ("responder", "The offer carries the responder's own peer id."),
     "replayed": ("responder", "The exchange id has been used before."),
-    "banned": ("responder", "The caller is temporarily banned."),
+    "banned": ("responder", "The caller is temporarily banned for sending invalid data."),
     "far": ("either", "The partner is much farther away than the other partners."),
     "harmful": ("responder", "The caller's deltas have raised the loss."),
     "frozen": ("either", "The reporting peer's own weights do not change."),

@@ -429,7 +429,7 @@ class StateDecision(Event):
     round: number of completed rounds after the decision is applied
     source: origin of the candidate state: a donor's peer id, "anchor" or "checkpoint"
     replaced: whether the peer adopted the candidate state's weights
-    reason: one of the reason codes listed in docs/protocol.md
+    reason: a short code, such as those under "Replacing state" in docs/protocol.md
     detail: explanation of the decision, including the measured losses
     """
 
