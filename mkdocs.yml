@@ -30,27 +30,22 @@ markdown_extensions:
 
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          options:
-            docstring_section_style: list
-            members_order: source
-            merge_init_into_class: true
-            filters: ["!^_"]
-            separate_signature: true
-            show_root_heading: true
-            show_source: false
-            unwrap_annotated: true
 
 nav:
   - Overview: index.md
-  - tutorial.md
-  - Volunteers: [installing.md, hardware.md, joining.md, clusters.md, troubleshooting.md]
-  - Organizers: [organizing.md, exporting.md, models.md, data.md, fine-tuning.md, metrics.md, compose.md]
-  - Researchers: [library-tutorial.md, library.md, algorithms.md, results.md, integrations.md, lab.md]
-  - Reference: [cli.md, manifest.md, api.md, protocol.md, inputs.md, events.md]
-  - Explanation: [concepts.md, security.md, scale.md, scenarios.md]
+  - Use:
+      - tutorial.md
+      - joining.md
+      - installing.md
+      - clusters.md
+      - organizing.md
+      - operating.md
+      - models.md
+      - data.md
+      - fine-tuning.md
+      - library.md
+  - Understand: [concepts.md, algorithms.md, protocol.md, security.md, results.md]
+  - Reference: [cli.md, manifest.md, api.md, events.md, metrics.md, limits.md]
   - Project:
       - repository/CONTRIBUTING.md
       - repository/benchmarks/README.md

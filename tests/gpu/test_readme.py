@@ -22,7 +22,7 @@ from tests.support.tiny_llama import save_tiny_llama
 README = (ROOT / "README.md").read_text()
 SECTIONS = {text.partition("\n")[0]: text for text in README.split("\n## ")}
 
-TESTED_SECTIONS = {"Try it", "Join a run", "Train with friends", "Fine-tune with friends", "Wrap your own loop"}
+TESTED_SECTIONS = {"Install", "Join a run", "Train with friends", "Fine-tune with friends", "Wrap your own loop"}
 MENTIONED = {
     "peer benchmark": "peer benchmark --model gpt-nano",
     "peer doctor": "peer doctor",
@@ -36,9 +36,9 @@ MENTIONED = {
 
 
 def test_no_command_is_forgotten() -> None:
-    assert {heading for heading, text in SECTIONS.items() if any(steps(text))} == TESTED_SECTIONS
+    assert {heading for heading in SECTIONS if section(heading)} == TESTED_SECTIONS
     prose = figures.BLOCK.sub("", README)  # A figure is generated from the output of the command that it names.
-    assert set(re.findall(r"`(peer [^`]+)`", prose)) <= {*MENTIONED, *(each.command for each in section("Try it"))}
+    assert set(re.findall(r"`(peer [^`]+)`", prose)) <= {*MENTIONED, *(each.command for each in section("Install"))}
 
 
 def section(heading: str) -> list[Step]:
@@ -71,7 +71,7 @@ def run_section(shell: Shell, heading: str, stand_ins: dict[str, str], suffix: s
 @pytest.mark.realtime
 def test_three_peers_on_a_card_with_a_desktop_end_on_one_model(tmp_path: Path) -> None:
     with shell_on("desktop", tmp_path) as shell:
-        output = run_section(shell, "Try it", {"peer swarm": "peer swarm --run tiny.toml --rounds 4 --home demo"})
+        output = run_section(shell, "Install", {"peer swarm": "peer swarm --run tiny.toml --rounds 4 --home demo"})
         assert MACHINES["desktop"].name in output
         for home in ("demo/peer-1", "demo/peer-2", "demo/peer-3"):
             assert not shell.events(home, "pause")

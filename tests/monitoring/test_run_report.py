@@ -31,6 +31,7 @@ from peer.run.definition import Run
 from peer.system import runtime
 from tests.node.auxiliary_swarm import RUN, SERVERS, STEP_S, AuxiliarySwarm
 from tests.statesync.fake_donor import start_client
+from tests.support.markdown import rows
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 
 # ---------------------------------------------------------------- swarms
@@ -198,7 +199,6 @@ def test_two_thousand_members_fit_on_a_screen() -> None:
 
 
 def test_every_documented_alarm_has_its_own_bit() -> None:
-    text = (Path(__file__).parents[2] / "docs/troubleshooting.md").read_text().partition("## Alarms")[2]
-    documented = {line.split("`")[1] for line in text.partition("\n## ")[0].splitlines() if line.startswith("| `")}
+    documented = {row[0].strip("`") for row in rows("joining.md", "Alarms")}
     assert set(KINDS) - {"other"} == documented - {"reachability"}  # That one shows in the record's addresses.
     assert decode_alarms(encode_alarms(["saving", "unheard-of", "other"])) == ("other", "saving")

@@ -54,4 +54,4 @@ def test_nothing_is_installed_from_an_address_of_peerloom() -> None:
 
 def test_the_readme_begins_with_the_commands_that_work_in_a_fresh_clone() -> None:
     first_screen = "\n".join((ROOT / "README.md").read_text().splitlines()[:24])
-    assert re.findall(r"(?m)^\$ (.+?) +#", first_screen)[:3] == ["make swarm", "make test", "sh install.sh"]
+    assert re.findall(r"(?m)^\$ (.+?) +#", first_screen) == ["make swarm", "make test"]

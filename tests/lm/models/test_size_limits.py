@@ -25,7 +25,7 @@ DOCS = Path(__file__).parents[3] / "docs/models.md"
 
 
 def documented_limits() -> list[tuple[str, int]]:
-    section = DOCS.read_text().partition("### Size limits")[2].partition("\n## ")[0]
+    section = DOCS.read_text().partition("## Size limits")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| [^|]+ \| (`.*`) \| ([\d,]+) \|$", section, re.MULTILINE)
     return [(key, int(limit.replace(",", ""))) for keys, limit in rows for key in re.findall(r"\w+", keys)]
 
