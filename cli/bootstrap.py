@@ -16,7 +16,8 @@ from peer.net.identity import Identity
 from peer.net.join_link import JoinLink
 from peer.net.link_scope import Scope, scope_of, select_first_node
 from peer.system.files import raise_file_limit
-from peer.system.home import BOOTSTRAP_HOME, RENEW_S, Home
+from peer.system.home import BOOTSTRAP_HOME, Home
+from peer.system.lease import RENEW_S
 from peer.system.signals import run_until_signal
 from peer.system.tasks import start_service
 
@@ -93,7 +94,7 @@ async def _serve(config: Config, flags: dict[str, Any]) -> None:
                 if problems != reported:
                     click.echo("\n".join(f"Warning: {each}." for each in problems) or "No warning applies anymore.")
                     reported = problems
-                home.renew_lock()
+                home.lease.renew()
                 await asyncio.sleep(RENEW_S)
         finally:
             await cancel_tasks(tasks)

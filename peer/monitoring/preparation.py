@@ -32,7 +32,7 @@ def preparing(home: Home) -> Iterator[None]:
     Raises:
         ConfigError: If another daemon holds the lock.
     """
-    with home.lock(), home.renewing_lock(), closing(open_log(home)) as events:
+    with home.lock(), home.lease.renewing(), closing(open_log(home)) as events:
         handler = _ProgressHandler(events)
         logging.getLogger("peer").addHandler(handler)
         try:

@@ -20,7 +20,8 @@ from peer.monitoring.upload import Upload, merge_uploads
 from peer.run.forecast import Forecast
 from peer.system import event_log, files, runtime
 from peer.system.event_log import EventLog
-from peer.system.home import Home, LockHolder
+from peer.system.home import Home
+from peer.system.lease import LockHolder
 from peer.system.traffic import MonthlyTraffic
 
 RECENT_EXCHANGES = 8

@@ -34,7 +34,7 @@ class Components:
         members.work_of = lambda peer_id: replica.state.counter.work_of(peer_id)
         run = replica.run
         max_bytes = config.max_disk or run.disk_budget(size_of(replica.state.weights))
-        self.checkpoints = Checkpointer(home.path, run.run_id, events, max_bytes, lost=lambda: home.lost)
+        self.checkpoints = Checkpointer(home.path, run.run_id, events, max_bytes, lost=lambda: home.lease.lost)
         self.checkpoints.keeps_history = replica.is_auxiliary
         self.history = HistoryRecorder(members, replica, home)
         validator.find_turn = lambda: find_turn(

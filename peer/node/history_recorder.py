@@ -65,7 +65,7 @@ class HistoryRecorder:
     def _save(self) -> None:
         observed = self._observed
         with suppress(OSError):  # The alarm "saving" reports a full disk.
-            if observed != self._saved and not self._home.lost:
+            if observed != self._saved and not self._home.lease.lost:
                 observed.save(self._home)
                 self._saved = observed
 

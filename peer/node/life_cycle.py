@@ -391,9 +391,9 @@ class LifeCycle:
                 slept_s = runtime.uptime() - runtime.monotonic()
                 await asyncio.sleep(TICK_S)
                 self._notice_suspend(runtime.uptime() - runtime.monotonic() - slept_s)
-                if self.home.lost:
-                    raise self.home.lost_error()
-                self.home.renew_lock()
+                if self.home.lease.lost:
+                    raise self.home.lease.lost_error()
+                self.home.lease.renew()
                 new_bytes = self.members.network.transferred_bytes - counted_bytes
                 counted_bytes += new_bytes
                 if self.availability.count_traffic(new_bytes):

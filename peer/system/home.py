@@ -1,30 +1,17 @@
-"""A peer's home folder, which stores its data.
-
-This module manages the pause flag, the paths within the home folder, and the lock that prevents two daemons from using
-the same folder.
-
-The lock is a `flock`, which the kernel releases when its holder dies. Many cluster file systems enforce it only within
-one host, so the lock file also names the holder's host, and other hosts treat it as a lease that the holder renews.
-"""
+"""A peer's home folder: the paths of its files, and its pause flag. `peer.system.lease` locks it."""
 
 from __future__ import annotations
 
-import fcntl
-import json
-import logging
 import os
 import shlex
-import socket
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
 from pathlib import Path
-from threading import Event, Thread
 
 from peer.errors import ConfigError
-from peer.system import files, formats, runtime, toml
+from peer.system import files, formats, toml
+from peer.system.lease import Lease, LockHolder
 
 HOME = Path("~/.peerloom")
 """Default data directory."""
@@ -32,94 +19,6 @@ HOME = Path("~/.peerloom")
 BOOTSTRAP_HOME = HOME / "bootstrap"
 
 RUN_FILE = "run.toml"
-
-LOCK_RETRY_S = 1.0
-"""Timeout for acquiring the lock on a home folder, in seconds.
-
-Waiting is necessary because `Home.holder` also acquires the lock briefly.
-"""
-
-RENEW_S = 1.0
-"""Interval at which the holder of the lock calls `Home.renew_lock`, in seconds."""
-
-LEASE_S = 60.0
-"""A holder on another host counts as dead if it has not renewed the lock for this many seconds."""
-
-MIN_WATCH_S = 5.0
-"""Seconds for which even an expired lease is watched for a renewal, because the clocks of two hosts may differ."""
-
-RECORD_BYTES = 512
-"""Size of the lock file. Each record overwrites the previous one in place, which also works on a full disk."""
-
-logger = logging.getLogger(__name__)
-
-_held_locks: set[int] = set()
-
-
-def _close_inherited_locks() -> None:
-    """Prevent a forked worker from holding the lock after its parent is killed."""
-    while _held_locks:
-        os.close(_held_locks.pop())
-
-
-os.register_at_fork(after_in_child=_close_inherited_locks)
-
-
-@dataclass(frozen=True)
-class LockHolder:
-    """The process that currently holds, or most recently held, the lock on a home folder.
-
-    Attributes:
-        host: Name of the machine on which the process runs.
-        started: Unix time at which the process acquired the lock.
-        live: Whether the process still holds the lock. A suspended or hung process also does, but for other hosts
-            only until `LEASE_S` has passed.
-        renewed: Unix time at which the process last called `Home.renew_lock`.
-        released: Whether the process has given up the lock. A killed process has not.
-        has_flock: Whether the file system enforces `flock` at least on the holder's host. Some grant every request.
-    """
-
-    pid: int
-    host: str
-    started: float
-    run_id: str
-    peer_id: str
-    live: bool
-    renewed: float
-    released: bool
-    has_flock: bool
-
-    @property
-    def has_lease(self) -> bool:
-        """Whether only its renewals can show that the process still holds the lock. The lease may have expired."""
-        return not self.released and (self.host != socket.gethostname() or not self.has_flock)
-
-
-class _HeldLock:
-    """The open lock file of the process that holds it."""
-
-    def __init__(self, descriptor: int, has_flock: bool, run_id: str, peer_id: str) -> None:
-        self._descriptor = descriptor
-        self._has_flock = has_flock
-        self.stat = os.fstat(descriptor)
-        self.write(run_id, peer_id)
-
-    def write(self, run_id: str, peer_id: str) -> None:
-        """Name this process as the holder."""
-        self.ids = (run_id, peer_id)
-        process = {"pid": os.getpid(), "host": socket.gethostname(), "started": runtime.time()}
-        self._record = {**process, "run_id": run_id, "peer_id": peer_id, "has_flock": self._has_flock}
-        self._store(released=False)
-
-    def release(self) -> None:
-        """Tell other hosts that they need not wait for the lease to expire."""
-        self._store(released=True)
-
-    def _store(self, released: bool) -> None:
-        self.content = json.dumps({**self._record, "released": released}).encode().ljust(RECORD_BYTES)
-        os.pwrite(self._descriptor, self.content, 0)
-        os.ftruncate(self._descriptor, len(self.content))
-        os.close(os.dup(self._descriptor))  # NFS sends written data to its server when a descriptor is closed.
 
 
 class Home:
@@ -156,7 +55,7 @@ class Home:
         self.history = self.path / "history.json"  # see `peer.replica.checkpoints.history`
         self.shapes = self.path / "shapes"  # see `peer.statesync.model_shapes`
         self.download = self.path / "state.part"
-        self._lock: _HeldLock | None = None
+        self.lease = Lease(self.lock_file, self.checked_access)
 
     @property
     def option(self) -> str:
@@ -234,134 +133,24 @@ class Home:
     def lock(self, run_id: str = "", peer_id: str = "") -> Iterator[None]:
         """Acquire an exclusive lock on the home folder, and migrate the files that an earlier release has written.
 
-        The kernel releases the lock when the process exits, even if the process is killed. If the previous holder was
-        killed on another host, this method waits for up to `LEASE_S` seconds. The lock is reentrant for the same `Home`
-        instance, so the ids can be supplied by an inner call once they are known.
+        See `Lease.hold`. The lock is reentrant for the same `Home` instance, so the ids can be supplied by an inner
+        call once they are known.
 
         Raises:
             ConfigError: If another daemon holds the lock.
         """
-        if self._lock is not None:
-            if run_id and self._lock.ids != (run_id, peer_id):
-                if self.lost:
-                    raise self.lost_error()
-                with self.checked_access():
-                    self._lock.write(run_id, peer_id)
-                self.renew_lock()
+        if self.lease.is_held:
+            self.lease.set_ids(run_id, peer_id)
             yield
             return
         self.create()
-        with self.checked_access():
-            file = os.open(self.lock_file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        _held_locks.add(file)
-        try:
-            with self.checked_access(), open(file, "rb", closefd=False) as opened:
-                try:
-                    files.lock_file(opened, LOCK_RETRY_S)
-                except ConfigError:
-                    raise self.in_use(self.holder()) from None
-                previous = self._wait_for_lease()
-                with files.exclusive_marker(self.lock_file.with_suffix(".claim")):
-                    self._check_unclaimed(self._read_holder(), previous)
-                    self._lock = _HeldLock(file, self._is_flocked(), run_id, peer_id)
-            self.renew_lock()
+        with self.lease.hold(run_id, peer_id):
             formats.migrate_home(self.path)
             yield
-        finally:
-            if file in _held_locks and self._lock is not None and not self.lost:
-                with suppress(OSError):
-                    self._lock.release()
-            self._lock = None
-            if file in _held_locks:
-                _held_locks.remove(file)
-                # The file system may not support locks.
-                with suppress(OSError):
-                    fcntl.flock(file, fcntl.LOCK_UN)
-                os.close(file)
-
-    def _wait_for_lease(self) -> LockHolder | None:
-        """Wait until no other host holds the lock, and return the last holder.
-
-        Raises:
-            ConfigError: If a holder on another host renews the lock.
-        """
-        holder = self._read_holder()
-        if holder is None or not holder.has_lease:
-            return holder
-        wait_s = min(max(holder.renewed + LEASE_S - runtime.time(), MIN_WATCH_S), LEASE_S)
-        logger.info("checking for up to %.0f s whether a peer on %s still uses this home", wait_s, holder.host)
-        deadline_s = time.monotonic() + wait_s
-        while (latest := self._read_holder()) == holder and time.monotonic() < deadline_s:
-            time.sleep(files.POLL_S)
-        self._check_unclaimed(latest, holder)
-        return latest
-
-    def _check_unclaimed(self, latest: LockHolder | None, earlier: LockHolder | None) -> None:
-        if latest is not None and latest != earlier and latest.has_lease:
-            raise self.in_use(latest)
-
-    def renew_lock(self) -> None:
-        """Record that the holder of the lock is responsive.
-
-        Only the modification time of the lock file changes, so this also works if the disk is full.
-        """
-        now_s = runtime.time()
-        with suppress(OSError):
-            os.utime(self.lock_file, (now_s, now_s))
-
-    @contextmanager
-    def renewing_lock(self) -> Iterator[None]:
-        """Renew the lock in a background thread, for blocking work that has no event loop."""
-        done = Event()
-
-        def renew() -> None:
-            while not done.wait(RENEW_S):
-                self.renew_lock()
-
-        thread = Thread(target=renew, name="lock renewal", daemon=True)
-        thread.start()
-        try:
-            yield
-        finally:
-            done.set()
-            thread.join()
-
-    @property
-    def lost(self) -> bool:
-        """Whether the folder was removed, moved or taken over by another host while this process held the lock."""
-        if self._lock is None:
-            return False
-        try:
-            with open(self.lock_file, "rb", buffering=0) as file:
-                is_same_file = os.path.samestat(self._lock.stat, os.fstat(file.fileno()))
-                return not is_same_file or file.read() != self._lock.content
-        except (FileNotFoundError, NotADirectoryError):
-            return True
-        except OSError:
-            # This may be a transient disk error.
-            return False
 
     def holder(self) -> LockHolder | None:
         """Return the current or most recent holder of the lock, or None if the home folder has never been locked."""
-        if (holder := self._read_holder()) is None:
-            return None
-        is_leased = holder.has_lease and runtime.time() - holder.renewed < LEASE_S
-        return replace(holder, live=is_leased or self._is_flocked())
-
-    def _is_flocked(self) -> bool:
-        with self.checked_access(), suppress(FileNotFoundError), self.lock_file.open("rb") as file:
-            try:
-                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            except BlockingIOError:
-                return True
-        return False
-
-    def _read_holder(self) -> LockHolder | None:
-        """Read the lock file without determining `live`. Unlike `stat`, opening a file bypasses NFS's cache."""
-        missing_or_empty = suppress(FileNotFoundError, NotADirectoryError, ValueError, TypeError)
-        with self.checked_access(), missing_or_empty, self.lock_file.open("rb") as file:
-            return LockHolder(**json.load(file), live=False, renewed=os.fstat(file.fileno()).st_mtime)
-        return None
+        return self.lease.find_holder()
 
     def write_address(self, address: str) -> None:
         """Write the address of a bootstrap node to a file so that scripts can read it.
@@ -400,31 +189,6 @@ class Home:
         with self.checked_access(), suppress(FileNotFoundError, NotADirectoryError):
             return self.link.read_text(errors="replace").strip()
         return ""
-
-    def in_use(self, holder: LockHolder | None) -> ConfigError:
-        """Return the error to raise when another daemon has locked the home folder."""
-        if holder is not None and (holder.host, holder.pid) == (socket.gethostname(), os.getppid()):
-            return ConfigError(
-                f"home '{self.path}' is in use by the parent of this process. The workers of a data loader run the "
-                'script again, so put its code under `if __name__ == "__main__":`'
-            )
-        daemon = f"the daemon with process id {holder.pid} on {holder.host}" if holder else "another daemon"
-        return ConfigError(
-            f"home '{self.path}' is in use by {daemon}; stop that daemon first (with Ctrl-C or kill), or "
-            "select a separate folder with --home"
-        )
-
-    def lost_error(self) -> ConfigError:
-        """Return the error to raise when the home folder is `lost`."""
-        if (holder := self._read_holder()) is not None and holder.has_lease:
-            return ConfigError(
-                f"home '{self.path}' was taken over by process {holder.pid} on {holder.host} while this peer was not "
-                "responding; exiting without saving. Give each peer its own folder with --home"
-            )
-        return ConfigError(
-            f"home '{self.path}' was removed or moved while this peer was running; exiting without saving. Stop the "
-            "peer before moving its home, then pass the new folder with --home"
-        )
 
     @contextmanager
     def checked_access(self) -> Iterator[None]:

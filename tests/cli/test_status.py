@@ -215,7 +215,7 @@ def test_each_state_needs_its_evidence_and_a_responsive_process(
 ) -> None:
     with daemon(home, *logged):
         monkeypatch.setattr(time, "time", lambda: NOON + later_s)
-        home.renew_lock()
+        home.lease.renew()
         found = read_status(home)
         assert found.state == state
         assert f"| `{state}` |" in (Path(__file__).parents[2] / "docs" / "metrics.md").read_text()
@@ -228,11 +228,11 @@ def test_each_state_needs_its_evidence_and_a_responsive_process(
 
 
 def test_blocking_work_keeps_the_lock_renewed(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.system.home.RENEW_S", 0.001)
+    monkeypatch.setattr("peer.system.lease.RENEW_S", 0.001)
     with daemon(home):
         os.utime(home.lock_file, (0, 0))
         assert read_status(home).state == "unresponsive"
-        with home.renewing_lock():
+        with home.lease.renewing():
             Processes(home.path).until(lambda: read_status(home).state == "starting", 30)
 
 
@@ -310,7 +310,7 @@ def test_the_sending_rate_is_shown_from_the_first_exchange_until_after_the_exit(
         for _ in range(count):
             now_s += every_s
             log.write(replace(MEGABIT, seconds=every_s))
-        home.renew_lock()
+        home.lease.renew()
 
     with daemon(home, START, JOINED) as log:
         assert "upload" not in rows(home)
@@ -325,7 +325,7 @@ def test_the_sending_rate_is_shown_from_the_first_exchange_until_after_the_exit(
 
         log.write(replace(JOINED, peers=0))
         now_s += 600
-        home.renew_lock()
+        home.lease.renew()
         log.write(replace(ROUND, peers=0))
         assert rows(home)["upload"] == "nothing now; sent 1 Mbit/s in the last 10 s of averaging"
         log.write(JOINED)

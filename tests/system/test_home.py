@@ -110,14 +110,14 @@ def test_a_child_that_outlives_the_daemon_does_not_hold_the_home(home: Home) -> 
 
 
 def test_daemon_detects_a_removed_or_moved_home(home: Home) -> None:
-    assert not home.lost
+    assert not home.lease.lost
     with home.lock("run", "peer"):
-        assert not home.lost
+        assert not home.lease.lost
         home.path.rename(home.path.with_name("elsewhere"))
-        assert home.lost
+        assert home.lease.lost
         with Home(home.path).lock("run", "another"):  # a second daemon recreates the folder
-            assert home.lost
-    assert not home.lost
+            assert home.lease.lost
+    assert not home.lease.lost
 
 
 def test_a_daemon_waits_for_a_process_that_reads_the_lock(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,8 @@ from peer.monitoring.dashboard.overview import headline
 from peer.monitoring.status import read_status
 from peer.net.identity import Identity
 from peer.system import files
-from peer.system.home import LEASE_S, Home
+from peer.system.home import Home
+from peer.system.lease import LEASE_S
 
 HOST = """
 import fcntl, socket, sys
@@ -29,15 +30,15 @@ def flock(file, operation):  # Only this process sees its locks, so each of its 
 fcntl.flock = flock
 socket.gethostname = lambda: sys.argv[2]
 from peer.errors import ConfigError
-from peer.system import files, home as homes, runtime
-homes.RENEW_S = 0.02
+from peer.system import files, home as homes, lease, runtime
+lease.RENEW_S = 0.02
 home = homes.Home(sys.argv[1])
 """
 HOLD = """
-with home.lock("run", "peer"), home.renewing_lock():
+with home.lock("run", "peer"), home.lease.renewing():
     print()
     input()
-    print(home.lost and home.lost_error())
+    print(home.lease.lost and home.lease.lost_error())
 """
 COMPETE = """
 import os, time, peer
@@ -127,14 +128,14 @@ def test_a_released_home_is_free_at_once(home: Home, start: Start, monkeypatch: 
 
 
 def test_a_frozen_host_loses_the_home_and_notices(home: Home, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.system.home.LEASE_S", 0.1)
+    monkeypatch.setattr("peer.system.lease.LEASE_S", 0.1)
     other = start("node-a", HOLD)
     other.process.send_signal(signal.SIGSTOP)
     os.waitpid(other.process.pid, os.WUNTRACED)
     with home.lock():
         other.process.send_signal(signal.SIGCONT)
         assert f"taken over by process {os.getpid()}" in other.process.communicate("\n")[0]
-        assert not home.lost
+        assert not home.lease.lost
 
 
 def test_a_process_that_died_while_locking_blocks_nobody(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:

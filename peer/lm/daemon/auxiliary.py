@@ -63,7 +63,7 @@ async def _run(
     with on_shutdown_signal(stopped.set):
         async with listen(link, config, home) as network:
             on_listening()
-            with home.renewing_lock():
+            with home.lease.renewing():
                 run = await run_until(stopped, _find_run(network, link, home))
             if run is None:
                 return None

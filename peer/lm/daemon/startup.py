@@ -77,7 +77,7 @@ def open_run(
             home.link_attempt.touch()
     with ExitStack() as stack:
         stack.enter_context(home.lock())  # Processes that start together must not both create the keys.
-        with tempfile.TemporaryDirectory(prefix="peer-link-") as folder, home.renewing_lock():
+        with tempfile.TemporaryDirectory(prefix="peer-link-") as folder, home.lease.renewing():
             with preparing(home):
                 run, paths = _resolve_run(config, home, Path(folder))
             run = run.with_secret_of(config.link)
@@ -111,7 +111,7 @@ def open_run(
             if awaits_data and not has_started():  # `peer status` would otherwise advise the command that has failed.
                 with closing(open_log(home)) as events:
                     events.write(Stop(fold(read_recent(home.events)).round, "error", str(error)))
-            if not (has_started() or awaits_data or home.lost):
+            if not (has_started() or awaits_data or home.lease.lost):
                 with suppress(OSError, ConfigError):
                     if is_new and config.link is None:
                         home.manifest.unlink()
