@@ -3,19 +3,15 @@
 `Manifest` extends `Run` with a model, a tokenizer, training data and an inner optimizer.
 
 A manifest is a TOML file, such as the one passed to `peer join --run FILE`. Only the `model` key is required. All other
-values default to the model's preset (see peer/lm/presets/). A model defined by a config.json uses the preset that is
-closest in size. Manifests written by peerloom are *complete*: they do not inherit any values from a preset, so their
-run ids remain the same if a preset changes.
+values come from `peer.lm.preset_defaults`. Manifests written by peerloom are *complete*: they do not inherit any values
+from a preset, so their run ids remain the same if a preset changes.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
-import os
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, fields, replace
-from importlib import resources
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
@@ -34,15 +30,14 @@ from peer.lm.models.lora import LoraConfig
 from peer.lm.models.size_limits import check_size
 from peer.lm.models.tokenizer import Tokenizer
 from peer.lm.optim.config import InnerConfig
+from peer.lm.preset_defaults import LENGTH_KEYS, estimate_parameters, with_defaults
 from peer.progress.token_count import MIN_ROUNDS
 from peer.run.amendment import UNLIMITED_ROUNDS
-from peer.run.definition import OMITTED, RANK_DIVISOR, RESTRICTED, FetchFile, Run, separate_retired
-from peer.run.schedule import ScheduleConfig
+from peer.run.definition import RANK_DIVISOR, RESTRICTED, FetchFile, Run, separate_retired
 from peer.system import files, toml
 from peer.system.home import Home
 from peer.system.units import parse_duration
 
-LENGTH_KEYS = frozenset({"rounds", "tokens", "epochs", "duration"})
 ROUND_S = 120.0
 """Default duration of a round, in seconds."""
 
@@ -134,7 +129,10 @@ class Manifest(Run):
         Raises:
             ConfigError: If a value is missing or invalid.
         """
+        if table.get("model") is None and "unit" in table:
+            raise ConfigError(NOT_A_LANGUAGE_MODEL)
         values = with_defaults(table, base, config or {})
+        values.pop(AMENDED, None)
         if table.get("complete") or table.get("version", 1) != 1:
             return super().of(values)
         duration = values.pop("duration", None)
@@ -225,7 +223,7 @@ class Manifest(Run):
 
     def with_max_speed(self, max_speed: float | None = None) -> Self:
         """Return a copy with the given `ExchangeConfig.max_speed`, by default its own or one for the model's size."""
-        max_speed = max_speed or self.exchange.max_speed or max_node_speed(_estimate_parameters(self.config))
+        max_speed = max_speed or self.exchange.max_speed or max_node_speed(estimate_parameters(self.config))
         return replace(self, exchange=replace(self.exchange, max_speed=max_speed))
 
     def with_corpus(self, corpus: Sequence[str]) -> Manifest:
@@ -365,65 +363,6 @@ def load_run(path: Path) -> Run:
         ConfigError: If the file is unreadable or invalid.
     """
     return (Manifest if "model" in toml.parse(toml.read(path)) else Run).load(path)
-
-
-def with_defaults(table: Mapping[str, Any], base: Path | None, changes: Mapping[str, Any]) -> dict[str, Any]:
-    """Fill in a manifest's missing values from its model's preset.
-
-    The learning rate schedule is rescaled to match the manifest's `rounds`.
-
-    Args:
-        table: The contents of the parsed TOML file.
-        base: Folder against which relative paths are resolved.
-        changes: Overrides of the model's configuration.
-    """
-    model = table.get("model")
-    if model is None and "unit" in table:
-        raise ConfigError(NOT_A_LANGUAGE_MODEL)
-    if not isinstance(model, str):
-        raise ConfigError('no model is specified; add a line such as: model = "gpt-125m"')
-    model = configs.preset_of_text(model) or model
-    config = configs.resolve_config(model, base) | dict(changes)
-    defaults: dict[str, Any] = dict(OMITTED) if table.get("complete") else _preset(model, config, base)
-    if {"inner_steps", "round_seconds"} & table.keys():  # These two keys are mutually exclusive.
-        defaults = {key: value for key, value in defaults.items() if key not in ("inner_steps", "round_seconds")}
-    if LENGTH_KEYS & table.keys():
-        defaults.pop("tokens", None)
-    if isinstance(rounds := table.get("rounds"), int) and rounds > 0 and "schedule" in defaults:
-        schedule = ScheduleConfig(**defaults["schedule"]).stretched(rounds / defaults["rounds"])
-        defaults["schedule"] = asdict(schedule)
-    values = toml.merge(defaults, table)
-    values.pop("complete", None)
-    values.pop(AMENDED, None)
-    if isinstance(name := values.get("tokenizer"), str) and name not in tokenizer.SHIPPED:
-        # Unlike Path.resolve, os.path.abspath does not resolve symlinks.
-        values["tokenizer"] = os.path.abspath((base or Path()) / name)
-    return values | {"config": config, "model": model if model in configs.preset_names() else str(config["model_type"])}
-
-
-def _preset(model: str, config: dict[str, Any], base: Path | None) -> dict[str, Any]:
-    """Return the preset for a model. For a custom model, return an adapted version of the preset closest in size."""
-    if model in configs.preset_names():
-        return _read_preset(model)
-    size = _estimate_parameters(config)
-    near = min(
-        (name for name in configs.preset_names() if name != configs.BASELINE),
-        key=lambda name: abs(math.log(_estimate_parameters(configs.resolve_config(name)) / size)),
-    )
-    table = _read_preset(near)
-    table |= {"name": str(config["model_type"]), "tokenizer": configs.tokenizer_for(model, config, base)}
-    table["data"]["sequence_length"] = configs.shape_of(config).limit_length(table["data"]["sequence_length"])
-    return table
-
-
-def _read_preset(name: str) -> dict[str, Any]:
-    return toml.parse((resources.files("peer.lm") / "presets" / f"{name}.toml").read_text())
-
-
-def _estimate_parameters(config: dict[str, Any]) -> float:
-    """Estimate the size of a transformer, in order to select the closest preset and to bound its speed."""
-    shape = configs.shape_of(config)
-    return max(1e3, 12.0 * shape.layers * shape.width**2 + shape.vocabulary * shape.width)
 
 
 def _fingerprints(folder: Path) -> set[str]:

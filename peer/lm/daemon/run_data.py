@@ -23,7 +23,8 @@ from peer.lm.data.batch_size import MAX_LENGTH, CorpusSize, fit_batch, fit_own_b
 from peer.lm.data.loader import SourceLoader, estimate_tokens, pin_commit
 from peer.lm.data.source import Pin, Source, has_supported_extension, select_files, unreadable
 from peer.lm.fine_tuning import LORA_EPOCHS, LORA_ROUND_S
-from peer.lm.manifest import LENGTH_KEYS, Manifest
+from peer.lm.manifest import Manifest
+from peer.lm.preset_defaults import LENGTH_KEYS
 from peer.run.amendment import MAX_SOURCES, DataPhase
 from peer.run.amendment_store import AmendmentStore
 from peer.system import toml
