@@ -436,12 +436,7 @@ class Run:
 
     def to_toml(self) -> str:
         """Serialize this run as TOML, in the format that `load` reads."""
-        values = {key: value for key, value in self._file_values().items() if value or key not in OMITTED}
-        sections = {key: values.pop(key) for key in list(values) if isinstance(values[key], dict)}
-        lines = [toml.line(*item) for item in values.items()]
-        for name, section in sections.items():
-            lines += ["", f"[{name}]", *(toml.line(*item) for item in section.items())]
-        return "\n".join(lines) + "\n"
+        return toml.dump({key: value for key, value in self._file_values().items() if value or key not in OMITTED})
 
     def _file_values(self) -> dict[str, Any]:
         return self._stated_values() | {"task": json.dumps(self.task, indent=2) if self.task else ""}

@@ -131,11 +131,19 @@ def match(pattern: str, allowed: str) -> Callable[[str], str]:
     return check
 
 
-def line(key: str, value: object) -> str:
-    """Format a key and its value as a line of TOML."""
-    if isinstance(value, str) and "\n" in value and "'''" not in value and value.replace("\n", "").isprintable():
-        return f"{key} = '''\n{value}'''"
-    return f"{key} = {json.dumps(value, ensure_ascii=False)}".replace("\x7f", "\\u007f")
+def dump(table: Mapping[str, Any]) -> str:
+    """Format a table as a TOML document. Its own values come first, followed by one section for each nested table."""
+    import tomlkit  # Most commands write no TOML.
+
+    def convert(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {key: convert(each) for key, each in value.items()}
+        if isinstance(value, str) and "\n" in value and "'''" not in value and value.replace("\n", "").isprintable():
+            # Embedded JSON stays readable. `tomlkit.string` cannot begin the text on a line of its own.
+            return tomlkit.value(f"'''\n{value}'''")
+        return value
+
+    return tomlkit.dumps(convert(dict(table)))
 
 
 def as_tuple(value: object) -> object:

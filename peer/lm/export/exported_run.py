@@ -33,10 +33,10 @@ def exported_manifest(run: Manifest, amendment: Amendment) -> str:
     text = replace(run, secret="").to_portable_toml()
     if not run.organizer:
         return text
-    lines = [f"[{AMENDED}]", toml.line("invitation_only", amendment.access.is_invitation_only)]
+    amended: dict[str, object] = {"invitation_only": amendment.access.is_invitation_only}
     if amendment.corpus:
-        lines.append(toml.line("corpus", list(amendment.corpus)))
-    return "\n".join([text, *lines, ""])
+        amended["corpus"] = amendment.corpus
+    return f"{text}\n{toml.dump({AMENDED: amended})}"
 
 
 def inherits_invitations(model: Path | None) -> bool:
