@@ -24,7 +24,7 @@ from statistics import median_low
 from peer.averaging.partners import Partner, PartnerTable
 from peer.averaging.score import Effect
 from peer.errors import Refusal
-from peer.replica.checksum import Checksum
+from peer.replica.state import Checksum
 
 MAX_RATIO = 2.5
 MIN_FAR_DIVERGENCE = 0.3

@@ -22,9 +22,8 @@ from peer.membership.quorum import ABSENCE_S, Presence, Quorum
 from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Member
 from peer.net.records.summary import StateSummary
-from peer.node.convergence import Convergence
 from peer.node.final_check import FinalCheck
-from peer.node.verdict import TARGET_DISTANCE, Outcome, Verdict, has_agreed, judge
+from peer.node.verdict import TARGET_DISTANCE, Convergence, Outcome, Verdict, has_agreed, judge
 from peer.progress.fingerprint import Fingerprint
 from peer.progress.stage import Stage
 from peer.replica.replica import Replica

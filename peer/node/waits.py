@@ -8,8 +8,7 @@ from collections.abc import Callable
 
 from peer.events import Alarm
 from peer.membership.member_list import MemberList
-from peer.node.absence import RESTART_ALONE, AbsenceMonitor
-from peer.node.attendance import Wait
+from peer.node.absence import RESTART_ALONE, AbsenceMonitor, Wait
 from peer.node.components import Components
 from peer.node.ending import AWAITS_ROLLBACK
 from peer.progress.stage import Stage

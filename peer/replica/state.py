@@ -6,7 +6,7 @@ import hashlib
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -32,6 +32,16 @@ _OUT_OF_MEMORY = (
     "ALLOC_FAILED",
     "CUFFT_INTERNAL_ERROR",  # cuFFT's error if it cannot allocate a plan (pytorch/pytorch#119420)
 )
+
+
+class Checksum(NamedTuple):
+    """The sum of the bit patterns of all weights, and the round in which they were read.
+
+    Unlike the norm, it changes even if fine-tuning moves large weights by very little.
+    """
+
+    value: int
+    round: int
 
 
 @dataclass

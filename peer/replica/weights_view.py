@@ -16,9 +16,8 @@ from torch import Tensor
 
 from peer.errors import ProtocolError
 from peer.replica.buffer_roles import is_statistic, norm_of_parameters
-from peer.replica.checksum import Checksum
 from peer.replica.conversions import is_converted
-from peer.replica.state import State, Tensors, is_out_of_memory, upload
+from peer.replica.state import Checksum, State, Tensors, is_out_of_memory, upload
 from peer.replica.weights_lock import CPU, WeightsLock
 
 SAMPLE_SIZE = 4096

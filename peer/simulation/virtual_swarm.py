@@ -29,7 +29,7 @@ from peer.lm.training.evaluation import mean_loss
 from peer.net.identity import Identity
 from peer.net.memory_network import Connection, MemoryHub, MemoryNetwork
 from peer.net.records.liveness import LIFE_S
-from peer.node.attendance import Wait
+from peer.node.absence import Wait
 from peer.node.config import SwarmConfig
 from peer.optimizer import Optimizer
 from peer.replica.checkpoints.save_schedule import SaveSchedule

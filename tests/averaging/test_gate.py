@@ -10,7 +10,7 @@ import pytest
 from peer.averaging.gate import FIRST_REFUSAL_ROUNDS, FROZEN_ROUNDS, MAX_RATIO, MIN_FAR_DIVERGENCE, Gate
 from peer.averaging.partners import PartnerTable
 from peer.averaging.score import Effect
-from peer.replica.checksum import Checksum
+from peer.replica.state import Checksum
 
 HEALTHY = ("ben", "cat", "dan", "fay", "gus")
 

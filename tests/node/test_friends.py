@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 import peer
-from peer.node.attendance import ABSENCE_TIMEOUT_S
+from peer.node.absence import ABSENCE_TIMEOUT_S
 from peer.run import organizer
 from peer.run.amendment_store import AmendmentStore
 from peer.run.definition import ExchangeConfig

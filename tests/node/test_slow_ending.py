@@ -13,9 +13,8 @@ import peer
 from peer.net.memory_network import MemoryNetwork
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import BlockRequest, Message, StateRequest
-from peer.node.convergence import Convergence
 from peer.node.ending import REPORT_S
-from peer.node.verdict import TARGET_DISTANCE
+from peer.node.verdict import TARGET_DISTANCE, Convergence
 from peer.system import runtime
 from tests.support.memory_swarm import MemorySwarm
 from tests.support.messages import collect_messages

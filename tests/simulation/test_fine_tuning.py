@@ -16,7 +16,7 @@ from benchmarks.facts import turns, write_chats
 from peer.averaging.pacing import UPLOAD_SHARE
 from peer.errors import ConfigError
 from peer.lm.models.packing import token_ids
-from peer.node.attendance import ABSENCE_TIMEOUT_S
+from peer.node.absence import ABSENCE_TIMEOUT_S
 from peer.replica.state import size_of
 from peer.replica.step_throttling import MAX_LEAD, MAX_SLOWDOWN, min_step_s
 from peer.simulation import results
