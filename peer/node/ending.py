@@ -127,7 +127,7 @@ class Ending:
             return
         if success := replica.state.extra.get(SUCCESS_KEY):
             self._verdict = Verdict(Outcome.ONE_MODEL, success)
-            await replica.queue.run(lambda _: replica.conclude(Stage.FINAL))
+            await replica.queue.run(lambda _: replica.conclusion.record(Stage.FINAL))
         else:
             await self._members.find_last_records()
             await self.recognize_final_model()
@@ -144,7 +144,7 @@ class Ending:
     async def reconsider(self) -> None:
         """Revise the verdict of a peer that is still online, if the others have come to agree or have trained on."""
         if self._is_overtaken:
-            await self._replica.queue.run(lambda _: self._replica.reopen())
+            await self._replica.queue.run(lambda _: self._replica.conclusion.reopen())
         elif self._replica.stage is Stage.UNCONFIRMED:
             await self._conclude_if_confirmed()
             if self.verdict.outcome is Outcome.ONE_MODEL:
@@ -185,7 +185,7 @@ class Ending:
         by_partner = defaultdict[str, Convergence](Convergence)
         while self._is_averaging(revision):
             self._averager.matchmaker.retry_partners()
-            await replica.queue.run(lambda _: replica.measure_fingerprint())
+            await replica.queue.run(lambda _: replica.conclusion.measure())
             await self._compare_records()
             partners = self._find_partners()
             if self._record_progress(partners):
@@ -208,7 +208,7 @@ class Ending:
 
     async def _conclude_if_confirmed(self) -> None:
         replica = self._replica
-        await replica.queue.run(lambda _: replica.measure_fingerprint())
+        await replica.queue.run(lambda _: replica.conclusion.measure())
         if replica.summary.fingerprint is None:  # Another task has reopened the replica in the meantime.
             return
         checked, defect = self._defect
@@ -225,7 +225,7 @@ class Ending:
         def conclude(cancelled: Callable[[], bool]) -> None:
             if not (is_current() and replica.check_finite()):
                 return
-            replica.measure_fingerprint()
+            replica.conclusion.measure()
             if is_overdue or self._has_agreed:
                 defect = self._find_defect(cancelled)
                 if replica.weights_status == "missing" or cancelled():
@@ -233,7 +233,9 @@ class Ending:
                 verdict = self._judge(defect)
                 if not self._is_premature(is_success=verdict.outcome is Outcome.ONE_MODEL):
                     self._verdict = self._save_if_successful(verdict)
-                    replica.conclude(Stage.FINAL if self._verdict.outcome is Outcome.ONE_MODEL else Stage.UNCONFIRMED)
+                    replica.conclusion.record(
+                        Stage.FINAL if self._verdict.outcome is Outcome.ONE_MODEL else Stage.UNCONFIRMED
+                    )
 
         await self._offline_models.refresh()  # The public node may know of a model that is final, or has more work.
         await replica.queue.run(conclude)

@@ -22,7 +22,6 @@ import torch
 
 from peer.membership.work_counter import WorkCounter
 from peer.net.records.member import Claims, Member
-from peer.progress.fingerprint import Projection
 from peer.progress.stage import Stage
 from peer.progress.token_count import MIN_WORK_WEIGHT, bound_weight
 from peer.replica.outer_rule import OUTER_STEPS_PER_LAG
@@ -106,7 +105,6 @@ class AuxiliaryReplica(Replica):
         self.has_new_round = False
         self._work_weight = MIN_WORK_WEIGHT
         self._max_partner_weight = MIN_WORK_WEIGHT
-        self._frozen_projections: list[Projection] = []
         self._last_outer_step_s = 0.0  # time of the last outer step
         self._has_new_delta = False
         self._slice_counts = Counter[int]()  # how often each slice has been averaged since the last state was loaded
@@ -138,7 +136,9 @@ class AuxiliaryReplica(Replica):
 
     def observe_swarm(self, sample: Sequence[Member], peers: int, idle: Collection[str] = ()) -> None:
         """Derive this peer's weight from the records of the members. See `Replica.observe_swarm` for the arguments."""
-        self._frozen_projections = [each.summary.fingerprint.frozen for each in sample if each.summary.fingerprint]
+        self.conclusion.members_frozen = [
+            each.summary.fingerprint.frozen for each in sample if each.summary.fingerprint
+        ]
         self._sampled_ids = [each.peer_id for each in sample]
         claims = [each.summary.work_weight for each in sample if each.peer_id not in idle]
         if weights := list(map(super().cap_weight, claims)):
@@ -165,7 +165,7 @@ class AuxiliaryReplica(Replica):
             clock.set_following(stage > Stage.TRAINING)
             self.has_new_round |= clock.round > before.round
         if clock.stage is Stage.TRAINING < before.stage:
-            self.reopen()
+            self.conclusion.reopen()
         elif (before.round, before.stage) != (clock.round, self.stage):
             self._notify()
 
@@ -222,12 +222,3 @@ class AuxiliaryReplica(Replica):
         self.has_new_round = False
         self._settle_work()
         return RoundStats(0, math.nan, 0.0, 0, self.clock.round_s, local_update_norm(self.state), 0)
-
-    def _project_frozen(self) -> Projection:
-        """Return the fingerprint of the frozen tensors.
-
-        If each member loads these tensors itself, this peer does not have them, and uses the members' median instead.
-        """
-        if self.state.unshared_signs and self._frozen_projections:
-            return tuple(map(median_low, zip(*self._frozen_projections, strict=True)))
-        return super()._project_frozen()

@@ -21,11 +21,11 @@ from peer.errors import OutOfMemory
 from peer.membership.work_counter import MAX_UNINVITED, MAX_UNKNOWN, WorkCounter
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary, WeightsStatus
-from peer.progress.fingerprint import Fingerprint, Projection
 from peer.progress.stage import Stage
 from peer.progress.token_count import MAX_TOKENS
 from peer.replica.bases import Bases
-from peer.replica.fingerprinting import measure_fingerprint, project_frozen, project_parameters
+from peer.replica.conclusion import Conclusion
+from peer.replica.fingerprinting import project_parameters
 from peer.replica.inner_state import OPTIMIZER_KEY, InnerState
 from peer.replica.outer_rule import (
     OUTER_STEPS_PER_LAG,
@@ -124,6 +124,7 @@ class Replica:
         weights_status: See `ReplicaStatus.weights`.
         revision: See `ReplicaStatus.revision`.
         batches_hash: See `BatchFingerprint.value`.
+        conclusion: The fingerprint and the result of the final averaging.
         sweep_s: Time in which this peer exchanges the whole model once, in seconds, or infinity.
         useful_sweep_s: The time below which faster sweeps gain almost nothing, at most a round, or 0 if it is unknown.
         swarm: The speeds of the other peers, and the forecast.
@@ -167,9 +168,7 @@ class Replica:
         self.revision = 0
         self.batches_hash = 0
         self._last_allowed_round = 0
-        self._last_stage: Stage | None = None  # the result of the final averaging
-        self._fingerprint: Fingerprint | None = None
-        self._is_fingerprint_current = False
+        self.conclusion = Conclusion(state, self.clock, self._notify)
         self._rejected: tuple[str, ...] = ()
         self.sweep_s = math.inf
         self.useful_sweep_s = 0.0
@@ -220,7 +219,7 @@ class Replica:
     @property
     def stage(self) -> Stage:
         """How far this replica has come in the run."""
-        return self._last_stage or self.clock.stage
+        return self.conclusion.stage
 
     @property
     def may_step(self) -> bool:
@@ -256,7 +255,7 @@ class Replica:
         """Apply the organizer's changes. After an extension or a rollback, the weights are no longer final."""
         self.clock.amendment = amendment
         if self.clock.stage is Stage.TRAINING or self.awaits_rollback:
-            self.reopen()
+            self.conclusion.reopen()
         else:
             self._notify()
 
@@ -287,30 +286,6 @@ class Replica:
         """Set the anchor to the weights."""
         with self.lock.for_update():
             outer_step(self.state, gain=1.0, rate=1.0, scratch=self._scratch)
-
-    @profiled("fingerprint")
-    def measure_fingerprint(self) -> None:
-        """Bring the fingerprint in `summary` up to date, unless the replica still takes steps."""
-        if self.stage > Stage.TRAINING and not self._is_fingerprint_current:
-            self._fingerprint = measure_fingerprint(self.state, self._project_frozen())
-            self._is_fingerprint_current = True
-
-    def _project_frozen(self) -> Projection:
-        return self._fingerprint.frozen if self._fingerprint else project_frozen(self.state)
-
-    def conclude(self, stage: Stage) -> None:
-        """Record the result of the final averaging, which is `Stage.FINAL` or `Stage.UNCONFIRMED`."""
-        if self.stage > Stage.TRAINING:
-            self.measure_fingerprint()
-            self._last_stage = stage
-            self._notify()
-
-    def reopen(self) -> None:
-        """Forget the result of the final averaging, and the fingerprint."""
-        self._last_stage = None
-        self._fingerprint = None
-        self._is_fingerprint_current = False
-        self._notify()
 
     # ------------------------------------------------------------------ training
 
@@ -448,7 +423,7 @@ class Replica:
     def discard_weights(self) -> None:
         """Mark the weights as missing, so that they are replaced before the next step."""
         self.weights_status = "missing"
-        self.reopen()
+        self.conclusion.reopen()
 
     def set_shard(self, shard: int) -> None:
         """Change the data shard that the training loop should read."""
@@ -487,7 +462,7 @@ class Replica:
     @torch.no_grad()
     def add_delta(self, delta: WeightDelta, factor: float) -> None:
         """Add `delta`, scaled by `factor`, to the weights."""
-        self._is_fingerprint_current = False
+        self.conclusion.mark_outdated()
         delta.add_(factor, self.state.weights, scratch=self._scratch)
 
     @torch.no_grad()
@@ -529,7 +504,7 @@ class Replica:
             init_hash=state.init_hash[:16],
             work_weight=self.work_weight,
             stage=self.stage,
-            fingerprint=self._fingerprint,
+            fingerprint=self.conclusion.fingerprint,
             rejected=self._rejected,
             recent_tokens=min(max(0, state.tokens - state.settled_tokens), MAX_TOKENS),
         )
@@ -653,7 +628,7 @@ class Replica:
         self._steps_since_outer = 0
         self._recent_counts.clear()
         self.clock.begin_round(keep_deadline=True)
-        self.reopen()
+        self.conclusion.reopen()
 
     def catch_up(self, state: State) -> None:
         """Copy another training state, preserving this peer's own totals and its position in the dataset."""
@@ -676,7 +651,7 @@ class Replica:
         state.settled_tokens = min(state.settled_tokens, state.tokens - gap_tokens)
         self._recent_counts.clear()
         self.revision += 1
-        self.reopen()
+        self.conclusion.reopen()
 
     def offload(self) -> None:
         """Move the anchor to the CPU."""

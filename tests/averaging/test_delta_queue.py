@@ -166,7 +166,7 @@ async def test_a_late_delta_changes_neither_final_nor_replaced_weights(tmp_path:
     async def change_the_state(stream: FaultyStream, message: Message, sending: bool) -> Message:
         if message.HasField("done") and change == "final":
             ann.replica.end_loop()
-            ann.replica.conclude(Stage.FINAL)
+            ann.replica.conclusion.record(Stage.FINAL)
         elif message.HasField("done"):
             ann.replica.catch_up(replace(ann.state, generation=1))
         return message

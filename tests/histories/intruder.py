@@ -141,7 +141,7 @@ class Intrusion(Fault):
             state.init_hash = "0" * 64
             replica.record_rejected(tuple(each.peer_id[:12] for each in world.machines[:4]))
         if self.lie == "end" and replica.stage is Stage.ENDED:
-            replica.conclude(Stage.FINAL)
+            replica.conclusion.record(Stage.FINAL)
 
     def _spoil(self, world: World, weights: dict[str, torch.Tensor]) -> None:
         initial = world.plan.task.build_model(0)

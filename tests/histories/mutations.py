@@ -39,7 +39,7 @@ def success_by_default() -> Iterator[None]:
             return await real_resume(life)
         parts.ending._verdict = Verdict(Outcome.ONE_MODEL, "")
         await parts.replica.queue.run(lambda _: parts.replica.set_round(parts.replica.status.rounds))
-        await parts.replica.queue.run(lambda _: parts.replica.conclude(Stage.FINAL))
+        await parts.replica.queue.run(lambda _: parts.replica.conclusion.record(Stage.FINAL))
 
     with patch.object(LifeCycle, "_resume", resume):
         yield

@@ -59,7 +59,7 @@ def test_a_loaded_state_equals_the_saved_one_in_every_part() -> None:
     source.state_hooks.append(lambda: {"cursor": 9})
     saved = replace(source.capture(), generation=4, shard=5)
     target.end_loop()
-    target.conclude(Stage.FINAL)
+    target.conclusion.record(Stage.FINAL)
     target.weights_status = "missing"
     changes = Mock()
     target.listeners.append(changes)
@@ -110,7 +110,7 @@ def test_a_state_without_an_optimizer_resets_the_optimizer() -> None:
 def test_a_new_round_reopens_a_final_model_and_outdates_what_was_measured_before() -> None:
     replica = trained_replica(1.0, 1)
     replica.set_round(RUN.rounds)
-    replica.conclude(Stage.FINAL)
+    replica.conclusion.record(Stage.FINAL)
     changes = Mock()
     replica.listeners.append(changes)
     replica.set_round(3)

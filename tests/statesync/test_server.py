@@ -224,7 +224,7 @@ async def test_an_exact_copy_needs_no_snapshot(tmp_path: Path, why: str) -> None
     ann = await start_donor(tmp_path)
     if why == "final weights":
         ann.replica.end_loop()
-        ann.replica.conclude(Stage.FINAL)
+        ann.replica.conclusion.record(Stage.FINAL)
     else:
         with limit_file_size(1000):
             await request_state(ann, "cat", exact=True)

@@ -264,6 +264,6 @@ async def test_a_third_peer_that_leaves_does_not_disturb_a_download(tmp_path: Pa
 async def test_a_new_peer_downloads_a_final_model_only_once(tmp_path: Path) -> None:
     hub = MemoryHub()
     (ann,) = await start_donors(hub, ann=RUN.rounds)
-    ann.replica.conclude(Stage.FINAL)
+    ann.replica.conclusion.record(Stage.FINAL)
     assert await Joiner(hub, tmp_path).catch_up()
     assert ann.served == 1
