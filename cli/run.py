@@ -274,7 +274,7 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
 def _pin_data(session: Session, sources: tuple[str, ...]) -> tuple[str, ...]:
     organizer_key(session.home, session.run)  # Checking the data can take minutes.
     with loading_torch():
-        from peer.lm.daemon.run_data import pin_phase
+        from peer.lm.daemon.run_data import list_restricted, pin_phase
         from peer.lm.manifest import Manifest, load_run
 
     run = (
@@ -282,7 +282,10 @@ def _pin_data(session: Session, sources: tuple[str, ...]) -> tuple[str, ...]:
     )
     if not isinstance(run, Manifest):
         raise ConfigError("the script of this run chooses its data; change the script, and restart the peers")
-    return pin_phase(run, session.home, sources)
+    corpus = pin_phase(run, session.home, sources)
+    for name in list_restricted(source.parse(corpus), source.parse(run.data.corpus)):
+        click.echo(f"{name} is not public, so members stop until they have access and run: peer join --data {name}")
+    return corpus
 
 
 @command.command(name="upgrade", cls=Command, epilog=examples("peer run upgrade"))

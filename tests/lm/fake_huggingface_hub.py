@@ -40,6 +40,7 @@ class FakeHub(ThreadingHTTPServer):
             there are also "forbidden" (403) and "no-range" (ranges are ignored).
         model_access: How the Hub describes its models: "public", "gated" or "private". The caller is still allowed to
             download them unless `mode` says otherwise.
+        dataset_access: "gated" or "private", for the datasets that only a caller with a token may download.
         fault: A pair (n, mode). After n more bytes of a model's weights, the mode is set and the connection is cut.
             In the mode "hanging", the connection stays open until the mode changes again.
         commit: The latest commit. All commits have the same files.
@@ -64,6 +65,7 @@ class FakeHub(ThreadingHTTPServer):
         self.sent_bytes = 0
         self.mode, self.commit = "up", COMMIT
         self.model_access = "public"
+        self.dataset_access: dict[str, str] = {}
         self.requests = Counter[str]()
         self.fault: tuple[int, str] | None = None
         self.tokens = set[tuple[str, str]]()
@@ -177,6 +179,8 @@ class _RequestHandler(BaseHTTPRequestHandler):
             self._send(statuses[0], b"")
         elif hub.mode == "failing" or (hub.mode, bucket) == ("no-cdn", "cdn"):
             self._send(503, b"out of order")
+        elif self._lacks_token(url.path):
+            self._refuse(401, "RepoNotFound")
         elif hub.mode == "portal":
             self._send(200, b"<html>Please log in</html>")
         elif found := re.fullmatch(r"/api/datasets/([^/]+/[^/]+)/revision/(\w+)", url.path):
@@ -205,6 +209,13 @@ class _RequestHandler(BaseHTTPRequestHandler):
             self._send(404, b"")
 
     do_HEAD = do_GET
+
+    def _lacks_token(self, path: str) -> bool:
+        found = re.match(r"(/api)?/datasets/([^/]+/[^/]+)/", path)
+        if found is None or "authorization" in self.headers:
+            return False
+        access = self.server.dataset_access.get(found[2])
+        return access == "private" or (access == "gated" and not found[1])
 
     def _send_model_info(self, root: Path, revision: str) -> None:
         if not root.is_dir():

@@ -76,7 +76,7 @@ class PhasedSample:
     def _measure(self, phases: Phases) -> Iterator[float]:
         try:
             sample = self.select(phases)
-        except ConfigError:
+        except (ConfigError, Unreachable):
             return
         yield from sample()
 
@@ -141,10 +141,10 @@ class PhaseFollower:
         phases = self._find_phases()
         if not self._is_behind or (phases and optimizer.progress.steps and optimizer.progress.round < phases[-1].round):
             return False
-        sources = require_data(self._config, self._run, phases)
         with activity("opening the run's new data"):
-            reader = self._open(sources, optimizer)
-        if reader is not None:
+            opened = self._open(phases, optimizer)
+        if opened is not None:
+            sources, reader = opened
             self._trainer.reader.close()
             self._trainer.reader = reader
             info.dataset_size = None
@@ -164,10 +164,15 @@ class PhaseFollower:
         sources = select_data(self._config, self._run, phases)
         return set_up_private_sample(self._run, self._trainer, self._loader, sources)
 
-    def _open(self, sources: DataSources, optimizer: Optimizer) -> Mixture | None:
+    def _open(self, phases: Phases, optimizer: Optimizer) -> tuple[DataSources, Mixture] | None:
         """Open the sources while the peer keeps averaging. Returns None if it leaves, or should try again."""
+
+        def select_and_open() -> tuple[DataSources, Mixture]:
+            sources = require_data(self._config, self._run, phases)
+            return sources, self._loader.open(sources.train)
+
         executor = runtime.current().executor("new-data")
-        opening = executor.submit(self._loader.open, sources.train)
+        opening = executor.submit(select_and_open)
         executor.shutdown(wait=False)
         _poll_until(optimizer, opening.done)
         try:

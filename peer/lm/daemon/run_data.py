@@ -20,7 +20,7 @@ from peer.errors import ConfigError
 from peer.lm.daemon.config import Config, RunInputs
 from peer.lm.data import source
 from peer.lm.data.batch_size import MAX_LENGTH, CorpusSize, fit_batch, fit_own_batch
-from peer.lm.data.loader import SourceLoader, estimate_tokens, pin_commit
+from peer.lm.data.loader import SourceLoader, estimate_tokens, needs_token, pin_commit
 from peer.lm.data.source import Pin, Source, has_supported_extension, select_files, unreadable
 from peer.lm.fine_tuning import LORA_EPOCHS, LORA_ROUND_S
 from peer.lm.manifest import Manifest
@@ -50,7 +50,15 @@ logger = logging.getLogger(__name__)
 
 
 class MissingData(ConfigError):
-    """Raised when a peer has neither the run's corpus nor its own training data."""
+    """Raised when a peer has neither the run's corpus nor its own training data.
+
+    Attributes:
+        datasets: The Hub datasets of the corpus that the user would have to name.
+    """
+
+    def __init__(self, message: str, datasets: Sequence[str] = ()) -> None:
+        super().__init__(message)
+        self.datasets = datasets
 
 
 @dataclass(frozen=True)
@@ -308,6 +316,7 @@ def select_data(config: Config, run: Manifest, phases: Sequence[DataPhase] | Non
 
     Raises:
         MissingData: If the peer has no training data.
+        Unreachable: If the Hub cannot be asked whether a dataset of the last phase is public.
     """
     home = Home(config.home)
     phases = stored_phases(run, home) if phases is None else phases
@@ -322,15 +331,34 @@ def select_data(config: Config, run: Manifest, phases: Sequence[DataPhase] | Non
     if phases and _are_among(given, _locate(known, copies)):
         own = ()
     paths = {fingerprint: path for path, fingerprint in reversed(copies.items())}
-    # An amendment comes from the network, so a path in it is never opened.
-    if needed - paths.keys() or (phases and any(each.local for each in wanted)):
+    # An amendment comes from the network, so it opens no path, and nothing that only the user's token can read.
+    restricted = list_restricted(wanted, [*given, *source.parse(run.data.corpus)])
+    if restricted or needed - paths.keys() or (phases and any(each.local for each in wanted)):
         if not own:
             lost = [path for path in saved if copies.get(path) not in needed]
             reason = f"'{lost[0]}' has changed or is missing" if lost else "no local copy is known"
-            raise MissingData(f"run {run.name} trains on {describe_corpus(run, phases)}, but {reason}")
+            if restricted:
+                reason = (
+                    f"{', '.join(restricted)} is not public, and your Hub token is used only for data that you name"
+                )
+            raise MissingData(f"run {run.name} trains on {describe_corpus(run, phases)}, but {reason}", restricted)
         return DataSources(own, ())
     corpus = tuple(each.moved(paths[each.pin.fingerprint]) if each.pin else each.written for each in wanted)
     return DataSources(corpus if not own or _supplies(given, source.parse(corpus)) else own, corpus)
+
+
+def list_restricted(sources: Sequence[Source], accepted: Sequence[Source]) -> list[str]:
+    """Return the names of the sources that need a token, unless the same subset is among the accepted ones.
+
+    Raises:
+        PeerError: See `needs_token`.
+    """
+
+    def name(each: Source) -> str:
+        return Source.parse(each.at_commit("")).where
+
+    names = set(map(name, accepted))
+    return list(dict.fromkeys(name(each) for each in sources if name(each) not in names and needs_token(each)))
 
 
 def _find_copies(paths: Sequence[str], sources: Sequence[Source]) -> dict[str, str]:
@@ -363,10 +391,10 @@ def require_data(config: Config, run: Manifest, phases: Sequence[DataPhase]) -> 
         data = select_data(config, run, phases)
     except MissingData as error:
         names = [each.pin.name for each in _present_sources(run, phases) if each.pin]
-        missing = " ".join(f"--data {shlex.quote(name)}" for name in names or ["FILE"])
+        missing = " ".join(f"--data {shlex.quote(name)}" for name in [*names, *error.datasets] or ["FILE"])
         advice = f"add {missing}" if config.init and not phases else f"peer join {missing}{Home(config.home).option}"
         raise MissingData(
-            f"{error}; get the data from the run's creator or use your own data, and pass its path: {advice}"
+            f"{error}; get the data from the run's creator or use your own data, and pass it: {advice}"
         ) from error
     corpus = describe_corpus(run, phases)
     if data.train == data.corpus:

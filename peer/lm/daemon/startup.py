@@ -310,10 +310,10 @@ def _check_unchanged(sources: tuple[str, ...], run: Manifest, saved: RunInputs, 
 
 
 def _report_data(config: Config, run: Manifest, home: Home) -> None:
-    """Call `require_data`. If the data is missing, the organizer may have chosen other data in the meantime."""
+    """Call `require_data`. If that fails, the organizer may have chosen other data in the meantime."""
     try:
         require_data(config, run, stored_phases(run, home))
-    except MissingData:
+    except ConfigError:
         download_amendment(run, config, home)
         require_data(config, run, stored_phases(run, home))
 

@@ -85,8 +85,8 @@ class HubClient:
             self._broken[path] = self._clock() + BROKEN_S, why
             raise FileUnavailable(why) from error
 
-    def request(self, path: str, span: range | None = None) -> Response:
-        """Make one attempt to download a resource, or a byte range of it.
+    def request(self, path: str, span: range | None = None, is_anonymous: bool = False) -> Response:
+        """Make one attempt to download a resource, or a byte range of it. An anonymous request omits the user's token.
 
         Raises:
             SourceUnavailable: If the request fails, or must not be sent yet.
@@ -99,7 +99,7 @@ class HubClient:
             raise _rate_limited(wait_s)
         headers = {"user-agent": "peerloom"}
         body = bytearray()
-        if token := find_token():
+        if not is_anonymous and (token := find_token()):
             # The HTTP client removes this header when it is redirected to another host.
             headers["authorization"] = f"Bearer {token}"
         if span:

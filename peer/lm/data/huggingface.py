@@ -14,6 +14,7 @@ import logging
 import os
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -23,7 +24,7 @@ from urllib.parse import quote
 from peer.errors import ConfigError
 from peer.lm.data.hub_listing import Catalog, Subset, cache_folder
 from peer.lm.data.hub_requests import HubClient, explaining_denial
-from peer.lm.data.retries import FileUnavailable, Outage, SourceUnavailable, repeat, waiting
+from peer.lm.data.retries import AccessDenied, FileUnavailable, Outage, SourceUnavailable, repeat, waiting
 from peer.lm.data.source import File, Format, HubDataset, content_by_name
 from peer.lm.models.hub_client import LOGIN
 from peer.system import runtime
@@ -121,11 +122,40 @@ def hub_files(dataset: HubDataset) -> list[File]:
         SourceUnavailable: If the Hub or its file servers are unreachable.
     """
     files = list_files(dataset)
-    probed = itertools.chain(files[:1], iter(lambda: runtime.rng().choice(files[1:] or files), None))
     remedy = f"request access on its page, and log in with `{LOGIN}`"
     with explaining_denial(dataset, f"dataset '{dataset}' is gated", remedy):
-        repeat(lambda: client.request(quote(next(probed).name), range(1)))
+        _probe(files)
     return files
+
+
+def is_public(dataset: HubDataset) -> bool:
+    """Return whether a dataset can be downloaded without a token. No token is sent for one that is private.
+
+    A commit that has once been public is remembered, so that a peer can restart while the Hub is unreachable.
+
+    Raises:
+        ConfigError: See `list_files`.
+        SourceUnavailable: If the Hub or its file servers are unreachable.
+    """
+    marker = _copy_folder(dataset).with_name(f"{_copy_folder(dataset).name}.public")
+    if dataset.commit and marker.exists():
+        return True
+    revision = f"api/datasets/{dataset.name}/revision/{dataset.commit or 'main'}?expand=sha"
+    try:
+        repeat(partial(client.request, revision, is_anonymous=True))
+        _probe(list_files(dataset), is_anonymous=True)  # Anyone may list the files of a gated dataset.
+    except AccessDenied:
+        return False
+    with suppress(OSError):
+        marker.parent.mkdir(parents=True, exist_ok=True)
+        marker.touch()
+    return True
+
+
+def _probe(files: Sequence[File], is_anonymous: bool = False) -> None:
+    """Download one byte of the first file, or of another one if that fails."""
+    probed = itertools.chain(files[:1], iter(lambda: runtime.rng().choice(files[1:] or files), None))
+    repeat(lambda: client.request(quote(next(probed).name), range(1), is_anonymous))
 
 
 def local_copy(dataset: HubDataset) -> Path | None:

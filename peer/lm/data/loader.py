@@ -426,6 +426,17 @@ def pin_commit(source: Source) -> str:
         return source.at_commit(huggingface.catalog.commit(source.dataset))
 
 
+def needs_token(source: Source) -> bool:
+    """Return whether a source is a Hub dataset that is gated, private or missing.
+
+    Raises:
+        ConfigError: If the dataset has no readable files.
+        Unreachable: If the Hub cannot be reached.
+    """
+    with _unreachable_if_lost(source):
+        return source.dataset is not None and not huggingface.is_public(source.dataset)
+
+
 def estimate_tokens(sources: Sequence[str], tokenizer: Tokenizer, cache: Path | None, sequence_length: int) -> int:
     """Return the total number of training tokens in all sources.
 

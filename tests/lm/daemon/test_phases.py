@@ -10,9 +10,9 @@ import pytest
 from click.testing import CliRunner
 
 from peer.cli.run import command
-from peer.errors import ConfigError
+from peer.errors import ConfigError, Unreachable
 from peer.lm.daemon.config import Config
-from peer.lm.daemon.run_data import MissingData, pin_phase, select_data
+from peer.lm.daemon.run_data import MissingData, pin_phase, require_data, select_data
 from peer.lm.export.model_folder import write_model
 from peer.lm.export.model_source import ModelSource
 from peer.lm.manifest import Manifest
@@ -23,6 +23,7 @@ from peer.run.amendment import Amendment, DataPhase
 from peer.run.amendment_store import AmendmentStore
 from peer.run.organizer import organizer_key, sign_and_save, with_data
 from peer.system.home import Home
+from tests.lm.fake_huggingface_hub import COMMIT, FakeHub, restart_client
 from tests.lm.join_command import start
 from tests.node.test_version_skew import NEWER, command_for, command_of
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
@@ -83,6 +84,46 @@ def test_a_path_in_an_amendment_is_never_read(run: Manifest, path: str) -> None:
         select_data(Config(home=Path("ben")), run, phases)
     data = select_data(Config(home=Path("ben"), data=("new.txt",)), run, phases)
     assert data.train == data.validation == ("new.txt",)
+
+
+@pytest.fixture
+def diary(fake_hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Return a dataset on the Hub, and log in."""
+    (folder := fake_hub.folder / "ben" / "diary").mkdir(parents=True)
+    shutil.copy("own.txt", folder / "train.txt")
+    monkeypatch.setenv("HF_TOKEN", "hf_ben")
+    return "hf:ben/diary"
+
+
+@pytest.mark.parametrize("access", ["private", "gated"])
+def test_an_amendment_reads_no_dataset_that_needs_the_members_token_unless_they_name_it(
+    run: Manifest, fake_hub: FakeHub, diary: str, access: str
+) -> None:
+    fake_hub.dataset_access["ben/diary"] = access
+    assert f"peer join --data {diary}" in amend("--data", diary)  # This also leaves a copy in the cache.
+    phases = stored(run).current.phases
+    restart_client()
+    fake_hub.tokens.clear()
+    with pytest.raises(MissingData, match=f"--data {diary}"):
+        require_data(Config(home=Path("ben"), data=("old.txt",)), run, phases)
+    data = select_data(Config(home=Path("ben"), data=("new.txt",)), run, phases)
+    assert data.train == data.validation == ("new.txt",)
+    assert {token for _, token in fake_hub.tokens} == {""}
+    data = select_data(Config(home=Path("ben"), data=("old.txt", diary)), run, phases)
+    assert data.train == data.corpus == (f"{diary}@{COMMIT}",)
+
+
+def test_a_public_dataset_needs_no_consent_and_no_hub_for_a_restart(
+    run: Manifest, fake_hub: FakeHub, diary: str
+) -> None:
+    phases = (DataPhase(1, (f"{diary}@{COMMIT}",)),)
+    fake_hub.set_mode("failing")
+    with pytest.raises(Unreachable):
+        select_data(Config(home=Path("ben")), run, phases)
+    for mode in ("up", "failing"):
+        fake_hub.set_mode(mode)
+        restart_client()
+        assert select_data(Config(home=Path("ben")), run, phases).train == phases[0].corpus
 
 
 @pytest.mark.parametrize("content", [None, b"", b"\0\xff" * 1000])
