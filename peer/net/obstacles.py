@@ -20,6 +20,10 @@ class Obstacle(Enum):
     REFUSED = (
         "cannot be reached, because nothing listens on that side, unless this network's firewall rejects the connection"
     )
+    CLOSED = (
+        "has closed the connection during the TLS handshake, so either that side is stopping or busy, its port is "
+        "forwarded to a peer that is not running, or a firewall has cut the connection"
+    )
     NO_PEER = "is not a peer, so either that side runs another program or version, or this network intercepts TLS"
     OTHER_KEY = "has failed the key verification, so either that side has a new identity, or TLS is intercepted"
     PRIVATE = "is not dialed, because it is more private than the source from which this peer has learned it"
@@ -44,6 +48,9 @@ _OBSTACLE_BY_PHRASE = {
     "resolving": Obstacle.UNKNOWN_NAME,
     "resolution": Obstacle.UNKNOWN_NAME,
     "timed out": Obstacle.SILENCE,
+    "connection reset": Obstacle.CLOSED,
+    "socket closed": Obstacle.CLOSED,
+    "broken pipe": Obstacle.CLOSED,
     "handshake": Obstacle.NO_PEER,
 }
 

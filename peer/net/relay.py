@@ -144,7 +144,7 @@ class RelayConnection:
         request = Packet(target=public_key, is_forwarded=is_last_hop)
         await self._begin(self.stub.Forward, request, f"the relay {self.host} did not forward the connection")
         if self.refusal:
-            raise Unreachable(f"the relay {self.host} cannot help: {self.refusal}")
+            raise Unreachable(f"another node, at {self.host}, was asked to forward the connection, but {self.refusal}")
 
     async def _begin(self, method: Any, request: Packet, failure: str) -> str:
         self._call = method(metadata=self._metadata)

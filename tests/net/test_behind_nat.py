@@ -190,7 +190,7 @@ async def test_a_gateway_leads_only_to_a_server_that_proves_its_key(start: Start
         claimed = with_key(own_key, f"{LOOPBACK}:{victim.port}")
         public._dht_transport._claimed[own_key] = [claimed]
         for target in (own_key, victim.public_key, f"{LOOPBACK}:{victim.port}".encode(), b""):
-            with pytest.raises(Unreachable, match="cannot help"):
+            with pytest.raises(Unreachable, match="asked to forward"):
                 await eve._dht_transport.dialer._request_forward(public.addresses[0], target, is_last_hop=False)
         public._dht_transport.add_address(claimed)
         connection = AuthenticatedChannel(None, claimed, Zone.MACHINE)

@@ -6,6 +6,7 @@ import asyncio
 import base64
 import socket
 import ssl
+import struct
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
@@ -30,6 +31,7 @@ from peer.net.addresses import with_key
 from peer.net.base import IncomingStream
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.identity import NAME, SHARED_ISSUER, Certificate, Identity, _builder, _name, issue_certificate, signer_of
+from peer.net.obstacles import DialError, Obstacle
 from tests.net.discovery import wait_until
 from tests.net.streams import HELLO, METHOD_PATH, S, echo, plain_call, transport
 
@@ -211,6 +213,19 @@ async def test_a_caller_without_tls_is_refused(callee: Callee) -> None:
         with pytest.raises(grpc.aio.AioRpcError, match="UNAVAILABLE"):
             await call.read()
     assert callee.callers == []
+
+
+@pytest.mark.parametrize("resets", [False, True])
+async def test_a_connection_that_ends_during_the_handshake_is_not_blamed_on_another_program(resets: bool) -> None:
+    async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1 << 16)
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
+        writer.close()
+
+    async with await asyncio.start_server(hang_up, "127.0.0.1", 0) as server, transport() as rpc:
+        with pytest.raises(DialError) as caught:
+            await rpc.connect(with_key(OWNER.public_key, f"127.0.0.1:{server.sockets[0].getsockname()[1]}"), S)
+    assert caught.value.obstacle is Obstacle.CLOSED
 
 
 async def test_a_server_without_tls_is_refused() -> None:
