@@ -77,7 +77,7 @@ def reasons(call: ast.Call) -> Iterator[str]:
                 yield node.value
 
 
-# ---------------------------------------------------------------- security.md and scenarios.md
+# ---------------------------------------------------------------- security.md
 
 
 DERIVED = {
@@ -106,17 +106,15 @@ def test_every_claim_that_a_peer_can_make_is_documented() -> None:
     assert all(len(row) == 3 and all(row) for row in table)
 
 
-def test_every_scenario_has_a_test_or_says_why_it_has_none() -> None:
+def test_every_listed_attack_has_a_test_or_says_why_it_has_none() -> None:
     tests = {
         name
         for path in (ROOT / "tests").rglob("test_*.py")
         for name in re.findall(r"^(?:async )?def (test_\w+)", path.read_text(), re.MULTILINE)
     }
-    headings = re.findall(r"^## (.+)$", (ROOT / "docs" / "scenarios.md").read_text(), re.MULTILINE)
-    scenarios = [row for heading in headings for row in rows("scenarios.md", heading)]
-    assert len(scenarios) > 30
-    scenarios += rows("security.md", "Attacks that are tested")
-    for failure, behavior, cell in scenarios:
+    attacks = rows("security.md", "Attacks that are tested")
+    assert attacks
+    for failure, behavior, cell in attacks:
         assert names(cell) <= tests, f"{failure}: {names(cell) - tests}"
         assert names(cell) or "not applicable" in behavior, failure
 

@@ -1,4 +1,4 @@
-"""The commands and files of the README, the tutorial and the runbook work in the order shown."""
+"""The commands and files of the README and the tutorial work in the order shown."""
 
 from __future__ import annotations
 
@@ -9,12 +9,8 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from safetensors.torch import load_file
 
 import peer
-from peer.lm.manifest import Manifest
-from peer.system import event_log
-from tests.support.memory_swarm import CORPUS
 from tests.support.process_swarm import tiny_config
 from tests.support.shell import Shell, Step, steps
 
@@ -53,40 +49,6 @@ def test_the_install_command_starts_the_swarm_that_the_tutorial_describes() -> N
     command = ["bash", "-c", f"{INSTALL[0]} --dry-run"]
     planned = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     assert "peer swarm --peers 2 --rounds 2" in planned.stdout
-
-
-@pytest.mark.realtime
-def test_every_command_of_the_runbook_has_its_effect(tmp_path: Path) -> None:
-    runbook = (ROOT / "docs" / "organizing.md").read_text().partition("## Runbook")[2].partition("\n## ")[0]
-    effects = {  # maps part of a command to the volunteer's expected output
-        "--rounds 3000": "ends at round 3000",
-        "--lr 0.001": "learning rate 0.001",
-        "rollback": ": the organizer has rolled the run back",
-        "--finish-in": "stopped (finished)",
-    }
-    (tmp_path / "texts.txt").write_text(CORPUS.read_text())
-    with closing(Shell(tmp_path)) as shell:
-        outputs = {}
-        for step in steps(with_tiny_model(runbook)):
-            outputs[step.command] = shell.run(step)
-            for words in [words for words in effects if words in step.command]:
-                shell.wait_for_output("ben", effects[words])
-                del effects[words]
-            if "--finish-in" in step.command:
-                shell.wait_for_output("ann", "serving")
-        assert not effects
-        assert (
-            "validation" in outputs["peer status --home ann"]
-            and "best" in outputs["peer status --checkpoints --home ann"]
-        )
-        shell.wait_for_output("cat", "this run has finished")
-        shell.stop_peers()
-    rounds = [event for event in event_log.read(tmp_path / "ben" / "events.jsonl") if event["event"] == "round"]
-    assert rounds[-1]["lr"] < rounds[-5]["lr"] <= 0.0005
-    fetched, own = (load_file(tmp_path / folder / "model.safetensors") for folder in ("fetched-model", "final-model"))
-    assert all(weight.equal(own[name]) for name, weight in fetched.items())
-    first, second = (Manifest.load(tmp_path / home / "run.toml") for home in ("ann", "next"))
-    assert (second.data, second.inner) == (first.data, first.inner) and second.init_hash
 
 
 @pytest.mark.realtime

@@ -122,7 +122,7 @@ class ServerReport:
 
 @dataclass(frozen=True)
 class RunReport:
-    """A run at one moment. docs/organizing.md describes the states.
+    """A run at one moment. docs/operating.md describes the states.
 
     Attributes:
         attention: A sentence for each thing that the organizer should look into.
