@@ -14,7 +14,7 @@ from pathlib import Path
 
 from peer.simulation.virtual_runtime import VirtualLoop, run_virtual
 from tests.histories.faults import Fault, amend
-from tests.histories.generate import FIRST_AUXILIARY_SEED, FIRST_LARGE_SEED, Plan
+from tests.histories.generate import Plan
 from tests.histories.history import History
 from tests.histories.intruder import DAY_S
 from tests.histories.shadow import ShadowTracers
@@ -64,7 +64,6 @@ async def _run(history: History, folder: Path) -> None:
     await _finish(world)
     is_broken = any(+machine.conditions for machine in world.machines)
     is_broken |= not any(life.logged("start") for life in history.lives)
-    is_broken |= FIRST_LARGE_SEED <= plan.seed < FIRST_AUXILIARY_SEED
     history.can_agree = not (is_broken or plan.has_other_bases or history.unfinished or history.has_lost_its_model)
     if history.can_agree and not all(machine.lives[-1].is_one_model for machine in world.trainers):
         history.reunion_s = history.now_s
