@@ -1,4 +1,4 @@
-# A swarm on this machine: an auxiliary peer and several peers, one of them with a slow uplink. See docs/compose.md.
+# A swarm on this machine: an auxiliary peer and several peers, one of them with a slow uplink. See docs/tutorial.md#a-swarm-of-containers.
 #
 #   docker compose up --build --scale peer=4
 #   docker compose --profile watch up --build        with Prometheus and Grafana, http://localhost:3000

@@ -3,7 +3,7 @@
     python examples/nanogpt.py --peers 4
 
 Each peer is a process on this machine. The default length is enough for a validation loss below 1.88, which nanoGPT
-publishes for 2,000 steps on one machine. Run the command again to resume. See docs/library-tutorial.md.
+publishes for 2,000 steps on one machine. Run the command again to resume. See docs/library.md#a-first-run.
 """
 
 import argparse
