@@ -309,6 +309,16 @@ def race_alone(entry: Entry, folder: Path, patience_s: float) -> Row:
         worker.kill()
 
 
+def connect_workers(workers: list[Worker], deadline_s: float) -> None:
+    """Wait until the workers after the first have started too, and then until all have connected to each other."""
+    for worker in workers[1:]:
+        watch(workers, deadline_s, worker)
+    for worker in workers:
+        worker.connection.send(None)
+    for worker in workers:
+        watch(workers, deadline_s, worker)
+
+
 def race(entry: Entry, folder: Path, patience_s: float) -> Row:
     """Train on the emulated network, and return the measurements other than the loss."""
     network = NETWORKS[entry.network]
@@ -347,12 +357,7 @@ def race(entry: Entry, folder: Path, patience_s: float) -> Row:
             )
             worker.connection.send((wan.namespace(host), job, rendezvous))
             rendezvous = rendezvous or watch(workers, began_s + patience_s, worker)
-        for worker in workers[1:]:
-            watch(workers, began_s + patience_s, worker)
-        for worker in workers:
-            worker.connection.send(None)
-        for worker in workers:
-            watch(workers, began_s + patience_s, worker)
+        connect_workers(workers, began_s + patience_s)
 
         sent_bytes = count_sent_bytes()
         meter = ResourceMeter()

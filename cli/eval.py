@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -19,6 +19,9 @@ from peer.system.signals import Interrupts, interrupt_main_thread
 from peer.system.units import size
 
 from .help import Command, base_option, checkpoint_option, examples, option
+
+if TYPE_CHECKING:
+    from peer.lm.training.evaluation import EvaluationResult
 
 
 @click.command(
@@ -95,16 +98,22 @@ def command(
         "bytes": result.bytes,
     }
     if as_json:
-        finite = {
-            key: None if isinstance(each, float) and not math.isfinite(each) else each for key, each in facts.items()
-        }
-        click.echo(json.dumps(finite))
+        _print_json(facts)
         return
     when = "" if found.round is None else f" at round {found.round}"
     label = f"run {found.run.name}" if found.run_id else found.run.name
     if model and is_adapter(hub.local_folder(expand_user(model), with_weights=False)):
         label = f"adapter '{model}' of {label}"
     click.echo(f"{label}{when}, on {'' if data else 'the validation set of '}{name}:")
+    _print_result(result, length)
+
+
+def _print_json(facts: dict[str, Any]) -> None:
+    finite = {key: None if isinstance(each, float) and not math.isfinite(each) else each for key, each in facts.items()}
+    click.echo(json.dumps(finite))
+
+
+def _print_result(result: EvaluationResult, length: int) -> None:
     click.echo(f"  loss           {result.loss:.4f} nats per token")
     click.echo(f"  perplexity     {result.perplexity:.3f}")
     click.echo(f"  bits per byte  {result.bits_per_byte:.4f}")

@@ -38,6 +38,7 @@ from .help import (
 if TYPE_CHECKING:
     import torch
 
+    from peer.lm.export.model_card import Layout
     from peer.lm.export.model_source import ModelSource
     from peer.lm.export.verification import Verifier
     from peer.lm.manifest import Manifest
@@ -91,20 +92,12 @@ def command(out: Path, swarm: bool, merge: bool, base: Path | None, float32: boo
     model. The daemon does not need to be stopped. To download from an invitation-only run, use your personal link.
     """
     from_swarm = bool(swarm or flags["link"])
-    if flags["data"] and flags["no_eval"]:
-        raise click.UsageError("--data cannot be combined with --no-eval.")
-    if flags["checkpoint"] and from_swarm:
-        raise click.UsageError("--checkpoint cannot be combined with LINK or --swarm.")
-    if str(out).startswith(PREFIX):
-        raise click.UsageError("Specify the output folder before the link: peer export OUT LINK.")
-    if flags["bootstrap"] and flags["checkpoint"]:
-        raise click.UsageError("--bootstrap only applies to downloads; omit it, or omit --checkpoint.")
+    _check_usage(out, from_swarm, flags)
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     config, home = _settings(flags)
     with loading_torch():
         from peer.lm.daemon.download import client_options, download_base, download_run
         from peer.lm.export.home_model import has_model_of_run
-        from peer.lm.export.model_card import CONTINUED_ADAPTER, continues_adapter, loading_code
         from peer.lm.export.model_folder import check_free, write_model
         from peer.lm.manifest import Manifest
 
@@ -134,6 +127,23 @@ def command(out: Path, swarm: bool, merge: bool, base: Path | None, float32: boo
     release_freed_memory()
     with activity("writing the model"):
         layout = write_model(found, run, out, merge, base, float32)
+    _print_result(found, run, layout, out)
+
+
+def _check_usage(out: Path, from_swarm: bool, flags: dict[str, Any]) -> None:
+    if flags["data"] and flags["no_eval"]:
+        raise click.UsageError("--data cannot be combined with --no-eval.")
+    if flags["checkpoint"] and from_swarm:
+        raise click.UsageError("--checkpoint cannot be combined with LINK or --swarm.")
+    if str(out).startswith(PREFIX):
+        raise click.UsageError("Specify the output folder before the link: peer export OUT LINK.")
+    if flags["bootstrap"] and flags["checkpoint"]:
+        raise click.UsageError("--bootstrap only applies to downloads; omit it, or omit --checkpoint.")
+
+
+def _print_result(found: ModelSource, run: Manifest, layout: Layout, out: Path) -> None:
+    from peer.lm.export.model_card import CONTINUED_ADAPTER, continues_adapter, loading_code
+
     click.echo(f"Wrote '{out}': run {run.name} at {found}.")
     if continues_adapter(run):
         click.echo(f"The run started from {CONTINUED_ADAPTER}.")

@@ -294,7 +294,14 @@ def update(status: Status, record: EventRecord) -> Status:
                 setattr(status, name, record[name])
     if kind in ("activity", "stop"):
         status.is_one_model = record.get("is_one_model") or record.get("verdict") == "one-model"
-    match kind:
+    _apply(status, record)
+    status.last_event = record["time"]
+    return status
+
+
+def _apply(status: Status, record: EventRecord) -> None:
+    """Make the changes that are specific to one kind of event."""
+    match record["event"]:
         case "round":
             _add_round(status, record)
         case "validation" if None not in (record["loss"], record["best_loss"]):
@@ -346,8 +353,6 @@ def update(status: Status, record: EventRecord) -> Status:
             _set_activity(status, "training", status.peers, record["time"])
         case "stop":
             status.stopped = _incident(record | _explain_stop(status, record))
-    status.last_event = record["time"]
-    return status
 
 
 def _set_activity(status: Status, phase: str, peers: int, time: str) -> None:

@@ -97,13 +97,7 @@ def open_run(
         try:
             run = Manifest.load(home.manifest)
             with preparing(home):
-                _report_data(config, run, home)
-                if run.lora or config.init:
-                    _check_machine(config, run)
-                if config.init is None:
-                    download_base(run, config, home)
-                else:
-                    _download_init(config.init, config.base, run, home)
+                _prepare_inputs(config, run, home)
             yield run
         except ConfigError as error:
             # Keep the run if only its data is missing, so that the user can simply restart with --data.
@@ -118,6 +112,17 @@ def open_run(
                     saved.save(home)
                     write_options(home, previous_options)
             raise
+
+
+def _prepare_inputs(config: Config, run: Manifest, home: Home) -> None:
+    """Report the data, and download the base model if there is one and this machine can train it."""
+    _report_data(config, run, home)
+    if run.lora or config.init:
+        _check_machine(config, run)
+    if config.init is None:
+        download_base(run, config, home)
+    else:
+        _download_init(config.init, config.base, run, home)
 
 
 def _download_init(init: Path, base: Path | None, run: Manifest, home: Home) -> None:

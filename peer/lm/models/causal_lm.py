@@ -10,7 +10,7 @@ import hashlib
 import json
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any, cast
 
@@ -250,18 +250,7 @@ def read_weights(
     model: nn.Module
     model, report = found
     expected = dict(empty.named_parameters())
-    unexpected = [name for name in report["unexpected_keys"] if not _OLD_BUFFERS.search(name)]
-    if is_multimodal:  # Only the tensors of the other towers may be left over.
-        parts = {tuple(name.split(".")[:2]) for name in expected}
-        unexpected = [name for name in unexpected if tuple(name.split(".")[:2]) in parts]
-    problems = [
-        *(f"'{name}' has shape {tuple(found)}, not {tuple(shape)}" for name, found, shape in report["mismatched_keys"]),
-        *(f"'{name}' is missing" for name in report["missing_keys"]),
-        *(f"'{name}' is unexpected" for name in unexpected),
-        *(f"'{name}' contradicts tie_word_embeddings" for name, _ in model.named_parameters() if name not in expected),
-        *report.get("error_msgs", ()),
-    ]
-    if problems:
+    if problems := _find_mismatches(model, expected, report, is_multimodal):
         raise ConfigError(f"weights in '{folder}' do not match config.json: {min(problems)}; use the matching config")
     for name, weight in expected.items():
         # Restore requires_grad, which is reset when the model is loaded.
@@ -276,6 +265,23 @@ def read_weights(
             raise ConfigError(f"'{name}' in '{folder}' contains NaN or infinity; use another checkpoint")
     quantization.disable_cpu_inference_kernel(model)
     return model.train()
+
+
+def _find_mismatches(
+    model: nn.Module, expected: Collection[str], report: dict[str, Any], is_multimodal: bool
+) -> list[str]:
+    """Describe how a loaded model differs from the `expected` parameters, given the `report` of transformers."""
+    unexpected = [name for name in report["unexpected_keys"] if not _OLD_BUFFERS.search(name)]
+    if is_multimodal:  # Only the tensors of the other towers may be left over.
+        parts = {tuple(name.split(".")[:2]) for name in expected}
+        unexpected = [name for name in unexpected if tuple(name.split(".")[:2]) in parts]
+    return [
+        *(f"'{name}' has shape {tuple(found)}, not {tuple(shape)}" for name, found, shape in report["mismatched_keys"]),
+        *(f"'{name}' is missing" for name in report["missing_keys"]),
+        *(f"'{name}' is unexpected" for name in unexpected),
+        *(f"'{name}' contradicts tie_word_embeddings" for name, _ in model.named_parameters() if name not in expected),
+        *report.get("error_msgs", ()),
+    ]
 
 
 def _check_stored_size(folder: Path, empty: nn.Module) -> None:
