@@ -42,7 +42,7 @@ class Target(NamedTuple):
 
 TARGETS = (
     Target("membership/quorum.py", 14, "membership/test_quorum.py node/test_verdict.py"),
-    Target("node/verdict.py", 5, "node/test_verdict.py"),
+    Target("node/verdict.py", 5, "node/test_verdict.py node/test_slow_ending.py"),
     Target("node/ending.py", 9, "node/test_ending_rules.py library/test_ending.py"),
     Target("statesync/replacement.py", 14, "statesync/test_replacement.py"),
     Target("statesync/replacer.py", 4, "statesync/test_replacer.py", ("replace_state", "_adopt", "consider")),
