@@ -14,12 +14,12 @@ def describe_swarm_version(other: Version) -> str:
     )
 
 
-def describe_needed_release(release: str, is_auxiliary: bool = False) -> str:
+def describe_needed_release(release: str) -> str:
     """Return the message for a peer whose organizer has announced another release, which is all that it quotes."""
     return (
         f"the organizer has announced that this run needs peerloom {release}, but this machine has "
         f"{Version().release}; install it, and then start again as before: "
-        f"{Installation.detect().release_command(release, is_auxiliary)}"
+        f"{Installation.detect().release_command(release)}"
     )
 
 

@@ -584,7 +584,7 @@ class LifeCycle:
             return refusal
         amendment = self.members.amendment
         if amendment.needs_other_release and self.components and self.components.replica.is_auxiliary:
-            return Refusal("version", describe_needed_release(amendment.release or "", is_auxiliary=True))
+            return Refusal("version", describe_needed_release(amendment.release or ""))
         return self.access.check()
 
     async def _check_invitation_only(self) -> None:

@@ -33,11 +33,13 @@ class Installation:
         pip_install: The command that adds packages to the environment.
         is_managed: Whether the environment is a uv tool, as install.sh creates it.
         has_torch: Whether torch is installed. A bootstrap node does not need it.
+        has_qlora: Whether bitsandbytes is installed, which install.sh leaves out only on a server.
     """
 
     pip_install: str
     is_managed: bool = False
     has_torch: bool = True
+    has_qlora: bool = True
 
     @classmethod
     def detect(cls) -> Installation:
@@ -46,12 +48,13 @@ class Installation:
             _find_pip_install(),
             is_managed=Path(sys.prefix, "uv-receipt.toml").exists(),
             has_torch=importlib.util.find_spec("torch") is not None,
+            has_qlora=importlib.util.find_spec("bitsandbytes") is not None,
         )
 
-    def release_command(self, release: str = "", is_auxiliary: bool = False) -> str:
+    def release_command(self, release: str = "") -> str:
         """Return the command that switches to a release. By default, that is the newest one."""
         if self.is_managed:
-            role = "auxiliary" if is_auxiliary else ""
+            role = "" if self.has_qlora else "auxiliary"
             return installer_command(role if self.has_torch else "bootstrap", release=release)
         return _name_source(f"{self.pip_install} .", release)
 

@@ -20,6 +20,7 @@ def test_each_kind_of_installation_gets_a_release_in_its_own_way() -> None:
     for installation, expected in (
         (MANAGED, "sh install.sh"),
         (Installation("", is_managed=True, has_torch=False), "sh install.sh bootstrap"),
+        (Installation("", is_managed=True, has_qlora=False), "sh install.sh auxiliary"),
         (Installation("pip install"), "pip install ."),
     ):
         command, comment = installation.release_command("0.7.1").split("  # ")
