@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from statistics import median
 
-from peer.errors import PeerError, printable
+from peer.errors import PeerError, ProtocolError, printable
 from peer.membership.final_model import find_finishers, find_standing
 from peer.membership.member_list import MemberList
 from peer.net.addresses import parse_multiaddr
@@ -40,6 +40,9 @@ MAX_IDLE_S = 24 * 3600.0
 
 SPARE_CHECKPOINTS = 2
 """A server needs attention once its disk has no room for this many more checkpoints."""
+
+OTHER_VERSION = "version"
+"""The status of a server that awaits its upgrade, or that has another protocol than this machine."""
 
 RUN_ALARMS = ("distrust", "divergence", "further-model-offline", "loss-explosion", "loss-spike", "overfitting")
 """The alarms of a member that concern the run's model. The others concern its own machine, and are only listed."""
@@ -176,7 +179,10 @@ async def gather_evidence(members: MemberList) -> Evidence:
             member = records[peer_id] if evidence.is_online(peer_id) else locate_server(members, peer_id)
             reports[peer_id] = await fetch_report(members, member)
         except PeerError as error:
-            failures[peer_id] = printable(str(error))
+            if isinstance(error, ProtocolError) and error.reason == "protocol":
+                reports[peer_id] = PeerReport(inactive=OTHER_VERSION)
+            else:
+                failures[peer_id] = printable(str(error))
 
     await asyncio.gather(*map(ask, members.auxiliary_ids))
     online = [records[each] for each in models if evidence.is_online(each) and not members.is_auxiliary(each)]
@@ -304,9 +310,11 @@ def _find_state(
     if trainers:
         return "training"
     online = [each for each in evidence.records if evidence.is_online(each) and amendment.access.check(each) is None]
-    if not online:
+    if not online and evidence.reports.keys().isdisjoint(amendment.access.auxiliaries):
         return "offline"
-    return "rolling back" if amendment.rollback and evidence.models.keys().isdisjoint(online) else "idle"
+    compatible = [each for each in online if evidence.records[each].version.is_compatible]
+    lacks_weights = compatible and evidence.models.keys().isdisjoint(compatible)
+    return "rolling back" if amendment.rollback and lacks_weights else "idle"
 
 
 def _estimate_left_s(run: Run, amendment: Amendment, model: StateSummary, trainers: list[Member]) -> float:
@@ -336,6 +344,8 @@ def _check_servers(report: RunReport, evidence: Evidence) -> Iterator[str]:
             yield f"{who} sent no report: {evidence.failures.get(server.peer_id, 'it was not asked')}"
         elif server.status == "starting" and report.state == "training":
             yield f"{who} does not have the model yet, so it could not keep it overnight"
+        elif server.status == OTHER_VERSION and server.peer_id in evidence.records:
+            pass  # See `_check_versions`.
         elif server.status not in ("online", "offline", "starting"):
             yield f"{who} does not take part ({server.status}); see peer status there"
         if server.alarms:
@@ -355,11 +365,13 @@ def _check_members(report: RunReport, run: Run) -> Iterator[str]:
 
 def _check_versions(report: RunReport, amendment: Amendment, evidence: Evidence) -> Iterator[str]:
     labels = {each.peer_id: each.label for each in report.members if each.status == "online"}
-    labels |= {each.peer_id: each.name for each in report.servers if evidence.is_online(each.peer_id)}
-    versions = {label: evidence.records[peer_id].version for peer_id, label in labels.items()}
-    if needed := amendment.release:
-        if names := [label for label, each in versions.items() if not satisfies(each.release, needed)]:
-            yield f"the run needs peerloom {needed}, which has yet to be installed by {list_names(names)}"
+    for server in report.servers:
+        if server.status == OTHER_VERSION or evidence.is_online(server.peer_id):
+            labels[server.peer_id] = f"the server '{server.name}'"
+    versions = {label: evidence.records[each].version for each, label in labels.items() if each in evidence.records}
+    needed = amendment.release
+    if needed and (names := [label for label, each in versions.items() if not satisfies(each.release, needed)]):
+        yield f"the run needs peerloom {needed}, which has yet to be installed by {list_names(names)}"
     elif others := {label: each for label, each in versions.items() if not each.is_compatible}:
         yield describe_skew(max(others.values()), f"some peers ({list_names(list(others))})")
 
