@@ -112,13 +112,14 @@ class Session:
         run = self.run
         key = organizer.organizer_key(self.home, run)
         own_id = organizer.own_peer_id(self.home)
+        is_unstarted = not (self.home.manifest.exists() or self.addresses)
 
         def sign(connected: Sequence[Member], confirmed: bool) -> None:
             old = organizer.draft_amendment(run, store.current, confirmed, start_over)
             new = revise(old, connected)
             organizer.sign_and_save(store, new, key)
             self.announce(summary, old, new)
-            if not (confirmed or self.home.is_running or self._has_finished):
+            if not (confirmed or is_unstarted or self.home.is_running or self._has_finished):
                 self.say(
                     "No peer responded, so this change is based on the last saved amendment. If the run was amended "
                     "elsewhere in the meantime, only one of the changes takes effect. Check again when peers are "

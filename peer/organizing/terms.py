@@ -71,9 +71,9 @@ def amend(session: Session, terms: Terms, start_over: bool = False) -> None:
                 session.say(f"{counted(excluded, 'connected peer')} will need a link from: peer run invite NAME")
             if access.blocked and not terms.invitation_only:
                 session.say("Blocked peers and revoked members can now return with the shared link and a new id.")
-        before, after = (run.lr_factor(each, present, spent) for each in (old, new))
+        before, after = (f"{run.lr_factor(each, present, spent):.0%}" for each in (old, new))
         if after != before:
-            session.say(f"The learning rate at round {present} is now {after:.0%} of its peak (was {before:.0%}).")
+            session.say(f"The learning rate at round {present} is now {after} of its peak (was {before}).")
         return new
 
     session.publish(revise, start_over)
@@ -95,7 +95,10 @@ def announce_release(session: Session, release: str, start_over: bool = False) -
             f"that installs this one: {installer_command(release=release)}"
         )
         if old.access.auxiliary_addresses:
-            session.say("A server of another version pauses until you have upgraded and restarted it, so do that next.")
+            session.say(
+                "A server of another version pauses until you have upgraded and restarted it, so do that next: "
+                f"{installer_command('auxiliary', release=release)}"
+            )
         else:
             session.say("Absent members learn of this only from another peer, so keep an upgraded one online.")
         return replace(old, release=release)
