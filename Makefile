@@ -52,7 +52,7 @@ test-daemons: $(VENV)/installed-dev
 	$(PYTEST) -n 2 --dist loadgroup -m realtime -v \
 		tests/lm/daemon/test_running_swarm.py tests/lm/daemon/test_processes.py tests/lm/daemon/test_nat_traversal.py \
 		tests/lm/daemon/test_auxiliary_daemon.py tests/monitoring/dashboard tests/distributed/test_jobs.py \
-		tests/distributed/test_pytorch.py \
+		tests/distributed/test_pytorch.py tests/organizing/test_runbook.py \
 		'tests/scripts/test_scripts.py::test_two_peers_resume_and_end_on_one_model_that_beats_one_peer[lstm]' \
 		tests/gpu/test_readme.py::test_three_peers_on_a_card_with_a_desktop_end_on_one_model \
 		tests/gpu/test_readme.py::test_a_game_pauses_a_peer
