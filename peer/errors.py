@@ -104,8 +104,9 @@ def refusal_from_peer(reason: str, detail: str) -> Refusal:
 
 def suggest(word: str, valid: Iterable[str]) -> str:
     """Return a message suffix such as " (did you mean 'join'?)", or an empty string if no valid word is similar."""
-    matches = difflib.get_close_matches(word.lower(), list(valid), n=1)
-    return f" (did you mean '{matches[0]}'?)" if matches else ""
+    spellings = {each.lower(): each for each in valid}
+    matches = difflib.get_close_matches(word.lower(), spellings, n=1)
+    return f" (did you mean '{spellings[matches[0]]}'?)" if matches else ""
 
 
 def printable(text: str, max_length: int | None = _MAX_DETAIL_LENGTH) -> str:

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from peer.errors import Refusal, refusal_from_peer
+from peer.errors import Refusal, refusal_from_peer, suggest
+
+
+def test_a_suggestion_ignores_case() -> None:
+    assert "'Cy'" in suggest("cy", ["Ada", "Cy"]) and not suggest("Ben", ["Ada", "Cy"])
 
 
 def test_a_valid_refusal_is_attributed_to_its_sender() -> None:

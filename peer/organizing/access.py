@@ -75,7 +75,9 @@ def set_blocked(session: Session, peers: Sequence[str], is_blocked: bool, start_
     home = session.home
 
     def revise(old: Amendment, connected: Sequence[Member]) -> Amendment:
-        names = old.access.members if is_blocked else old.access.invited
+        # A name that has been invited again stands for its valid invitation.
+        ids_by_name = {name: each for each, name in (*old.access.invited.items(), *old.access.members.items())}
+        names = {each: name for name, each in ids_by_name.items()}
         known = {*(each.peer_id for each in connected), *old.access.blocked, *old.access.invited}
         known |= _find_logged_peers(home)
         ids = {resolve_peer_id(peer, known, names) for peer in peers}

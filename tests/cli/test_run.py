@@ -127,9 +127,13 @@ def test_fifty_members_get_one_identity_each_until_it_is_revoked() -> None:
     assert invite(first) == {first: ids[first]}
     listed = json.loads(show("--json", "--run", "a.toml"))["members"]
     assert {each["name"]: each["peer_id"] for each in listed if each["status"] == "invited"}.items() >= ids.items()
-    run("block", first, "--run", "a.toml")
+    for _ in range(2):
+        run("block", first, "--run", "a.toml")
     renewed = invite(first)[first]
     assert [stored().check(each) is None for each in (ids[first], renewed, ids[names[1]])] == [False, True, True]
+    for action in ("block", "unblock"):
+        run(action, first, "--run", "a.toml")
+        assert [stored().check(each) is None for each in (ids[first], renewed)] == [False, action == "unblock"]
 
 
 @pytest.mark.usefixtures("offline")

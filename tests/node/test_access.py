@@ -251,7 +251,7 @@ async def test_a_client_gets_the_access_list_although_most_peers_withhold_it(tmp
 @pytest.mark.slow
 async def test_members_keep_their_credit_after_they_and_the_observer_have_left(tmp_path: Path) -> None:
     swarm = OrganizedSwarm(tmp_path)
-    links = [swarm.invite(name) for name in ("Ada", "No_Show")]
+    links = [swarm.invite(name) for name in ("Ada_L", "No_Show")]
     swarm.join(swarm.organizer, home=swarm.home, invitation_only=True)
     ada = swarm.join_with(links[0])
     await swarm.train(8, ada)
@@ -263,10 +263,10 @@ async def test_members_keep_their_credit_after_they_and_the_observer_have_left(t
     assert known is not None
     work = {each.name: each.work for each in known.credits}
     rounds = [each["tokens"] for each in swarm.events(ada, "round")]
-    assert sum(rounds[:-2]) <= work["Ada"] <= sum(rounds) + rounds[-1] and work["No_Show"] == 0
-    assert [row[0] for row in HomePage(swarm.home).figures()["credits"]["rows"]] == ["organizer", "Ada", "No_Show"]
+    assert sum(rounds[:-2]) <= work["Ada_L"] <= sum(rounds) + rounds[-1] and work["No_Show"] == 0
+    assert [row[0] for row in HomePage(swarm.home).figures()["credits"]["rows"]] == ["organizer", "Ada_L", "No_Show"]
     card = model_card(checkpoint_weights(swarm.home, swarm.run), tiny_run(), Layout())
-    assert "\n| Ada | " in card and "\n| No\\_Show | - | - |\n" in card
+    assert "\n| Ada\\_L | " in card and "Show" not in card
     await swarm.stop()
 
 

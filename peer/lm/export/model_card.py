@@ -122,7 +122,7 @@ def model_card(found: ModelSource, run: Manifest, layout: Layout) -> str:
         "\n".join(f"- {each}" for each in facts),
         "\n".join(["```python", *code, "```"]),
     ]
-    return "\n\n".join(blocks) + "\n" + _credit_table(found.credits, run.unit)
+    return "\n\n".join(blocks) + "\n" + _credit_table([each for each in found.credits if each.work], run.unit)
 
 
 def continues_adapter(run: Manifest) -> bool:
