@@ -23,7 +23,7 @@ from torch import nn
 
 import peer
 from benchmarks.harness import PEER, ROOT, BenchmarkError, Report, appoint_auxiliary, log, measure_commit, run_benchmark
-from peer.averaging.matchmaker import LIMITED_SHARE
+from peer.averaging.auxiliary_share import LIMITED_SHARE
 from peer.averaging.pacing import UPLOAD_SHARE
 from peer.averaging.slices import MAX_SLICES
 from peer.events import EventRecord

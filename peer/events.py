@@ -368,6 +368,7 @@ class Alarm(Event):
         "distrust" (partners are refused as faulty), "no-exchanges" (none for several
         rounds, although other peers are online), "error" (an unexpected exception has ended an exchange or a request),
         "relay" (the public node cannot carry the traffic of peers behind NAT),
+        "overloaded" (an auxiliary peer has too little upload or CPU time for its members),
         "disk-full" (a download cannot be stored), "awaiting-rollback" (the weights of a rollback have not arrived),
         "stale-link" (the addresses in the join link no longer lead to the swarm)
         or "bootstrap" (a bootstrap address answers with another identity)

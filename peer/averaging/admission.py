@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
@@ -51,6 +52,11 @@ MAX_SERVED_RATIO, SHARE_PERIOD_S = 3.0, 60.0
 The limit is one sweep plus `MAX_SERVED_RATIO` times the number for the median member. The median includes only the
 members that have been served in the same period, because those that have left would pull it down to zero.
 """
+
+OVERLOADED = (
+    "this auxiliary peer cannot keep up with its members, which take most of their exchanges to each other instead. "
+    "Give it more upload bandwidth (--max-upload) or more cores, or add another one with: peer run appoint HOST"
+)
 
 NO_BUDGET = Refusal("budget", "no bandwidth to spare; retry later")
 CROWDED = Refusal("busy", "the offered slices are in too many other exchanges; retry later")
@@ -154,6 +160,7 @@ class AuxiliaryAdmission(Admission):
     ) -> None:
         super().__init__(members, replica, stats, exchanges, pacer)
         self._reports = FIFOCache[str, _Received](MAX_REPORTS)
+        self._diverted = 0.0
         self._period_end_s = runtime.monotonic()
 
     def record_offer(self, partner: str, offer: Offer) -> None:
@@ -168,7 +175,7 @@ class AuxiliaryAdmission(Admission):
                 )
 
     def observe(self) -> None:
-        """Pass the median report on to the replica."""
+        """Pass the median report on to the replica, and raise an alarm if it shows that this peer is overloaded."""
         replica = self._replica
         revision = replica.status.revision
         current = list(self._find_current_reports().values())
@@ -176,6 +183,11 @@ class AuxiliaryAdmission(Admission):
         if recent := [each.report for each in current if each.revision == revision]:
             median = median_report(recent[-RECENT_REPORTS:])
             replica.queue.send("report", partial(self._follow_report, median, revision))
+            self._diverted = median.diverted
+        if replica.stage > Stage.TRAINING or not self._members.trainers:
+            self._diverted = 0.0
+        served_per_diverted = 1 / self._diverted - 1 if self._diverted else math.inf
+        self._stats.check_minimum("overloaded", served_per_diverted, 1.0, OVERLOADED)
 
     def choose_slices(self, partner: str, offer: Offer) -> Sequence[int] | Refusal:
         """Return the slices to accept, or the reason for declining all of them."""

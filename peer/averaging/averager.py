@@ -346,7 +346,7 @@ class Averager:
         pacer = self._pacers.select(exchange.is_local)
         exchange.revision = self._replica.status.revision
         free = self._open.free_slices(exchange.partner)
-        quota = self._open.slice_quota(exchange.partner, [each for each in self._open if each is not exchange])
+        quota = self.matchmaker.slice_quota(exchange.partner, [each for each in self._open if each is not exchange])
         count = min(1 + pacer.affordable_slices, pacer.max_offer(len(free), self._rtt_s), quota)
         if not count or self._replica.status.is_starting:
             exchange.declined = BUSY
@@ -372,6 +372,7 @@ class Averager:
         if exchange.is_auxiliary:
             offer.one_bit = pacer.download_allowance >= ONE_BIT_RATIO * pacer.allowance
             offer.lag_s = self._replica.outer.lag_steps * self._replica.status.step_s
+            offer.diverted = self.matchmaker.share.diverted
         return offer
 
     def _read_answer(self, exchange: Exchange, offer: Offer, answer: Answer) -> None:
@@ -568,7 +569,7 @@ class Averager:
         self._changed.notify()
         if stream is not None:
             exchange.bytes = stream.sent_bytes, stream.received_bytes
-        self.matchmaker.record_traffic(exchange)
+        self.matchmaker.record_traffic(exchange, self._pacers.select(exchange.is_local))
         self._reserve(exchange, exchange.bytes[0])
         # Only an auxiliary peer sends as fast as the connection allows. Other partners limit their rate, so the arrival
         # times of their frames do not measure this peer's download bandwidth.
@@ -689,7 +690,7 @@ class Averager:
 
     @property
     def has_strayed(self) -> bool:
-        """Whether this peer and most of its recent partners refuse each other as far or harmful.
+        """Whether this peer and most of its recent partners refuse each other as far or out of proportion.
 
         Averaging cannot bring such a peer back, so it has to download the state. The evidence is dropped whenever
         `ReplicaStatus.revision` changes. With a sole partner, the result is the same on both sides.

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 import random
-from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
+from peer.averaging.auxiliary_share import AuxiliaryShare
 from peer.averaging.exchange import Exchange
 from peer.averaging.neighbors import Neighbors
 from peer.averaging.open_exchanges import OpenExchanges
@@ -23,16 +23,6 @@ from peer.net.records.summary import StateSummary, check_partner
 from peer.replica.replica import Replica
 from peer.system import runtime
 
-LIMITED_SHARE, AMPLE_SHARE = 0.9, 0.1
-"""Fraction of its upload that a peer spends on auxiliary peers, if its upload is the limit and if it is not.
-
-The rest goes to its neighbors. This keeps their scores up to date, and lets averaging continue if an auxiliary
-peer fails.
-"""
-
-RECENT_EXCHANGES = 64
-"""Number of exchanges over which that fraction is measured."""
-
 
 class Matchmaker:
     """Keeps a peer's neighbors, and picks one of them or an auxiliary peer for each offer.
@@ -42,6 +32,7 @@ class Matchmaker:
 
     Attributes:
         neighbors: The peers to which exchanges are offered.
+        share: Divides the exchanges between them and the auxiliary peers.
     """
 
     def __init__(
@@ -59,8 +50,7 @@ class Matchmaker:
         self._table = stats.table
         self._exchanges = exchanges
         self._random = generator
-        self._uploads: deque[tuple[bool, float]] = deque(maxlen=RECENT_EXCHANGES)  # whether to an auxiliary peer; bytes
-        self._share = AMPLE_SHARE
+        self.share = AuxiliaryShare(replica)
 
     def choose(self, pacer: Pacer, is_local: bool = False) -> Member | Refusal:
         """Return the next partner on the local network or outside of it, or the reason why there is none.
@@ -71,37 +61,34 @@ class Matchmaker:
         own = self._replica.summary
         round_s = self._replica.status.round_s
         max_lag = self._replica.limits.max_lag + (int(self._members.record_age_s / round_s) if round_s else 0)
-        neighbors = self._filter_by_locality(self._select_neighbors(own, max_lag), is_local)
+        neighbors = self._select_neighbors(own, max_lag)
+        has_neighbors = any(map(self._is_working, neighbors))
+        self.share.keep_only({each.peer_id for each in self._members.auxiliaries}, has_neighbors)
+        neighbors = self._filter_by_locality(neighbors, is_local)
         if not (auxiliaries := self._filter_by_locality(self._members.auxiliaries, is_local)):
             return self._choose_among(neighbors, own, max_lag)
-        share = LIMITED_SHARE if pacer.is_upload_limited else AMPLE_SHARE
-        # The history is cleared when the share falls. Otherwise, the auxiliary peers would appear to have had far too
-        # much, and would get no exchanges for many rounds.
-        if share < self._share:
-            self._uploads.clear()
-        self._share = share
-        # It is the turn of the auxiliary peers if they have received no more than their share of the recent upload.
-        is_due = sum((is_auxiliary - share) * size_bytes for is_auxiliary, size_bytes in self._uploads) <= 0
-        if is_due or not neighbors:
+        if self.share.is_due(pacer) or not neighbors:
             partner = self._choose_among(auxiliaries, own, max_lag)
-            is_working = any(not self._table.backoff(each.peer_id).failures for each in auxiliaries)
+            is_working = any(map(self._is_working, auxiliaries))
             if isinstance(partner, Member) or not neighbors or (is_working and not pacer.has_surplus):
                 return partner
         partner = self._choose_among(neighbors, own, max_lag)
         return partner if isinstance(partner, Member) else self._choose_among(auxiliaries, own, max_lag)
 
-    def record_traffic(self, exchange: Exchange) -> None:
-        """Record the route of an exchange, and count its upload toward the share of auxiliary peers or of neighbors.
+    def slice_quota(self, partner: str, counted: Sequence[Exchange]) -> int:
+        """Return the maximum number of slices in an offer to a partner, given the `counted` open exchanges."""
+        held = sum(len(each.slices) for each in counted if each.partner == partner)
+        return int(min(self._exchanges.slice_quota(partner, counted), self.share.room(partner, held)))
 
-        A failed exchange with an auxiliary peer counts with its planned size. Otherwise, an auxiliary peer that keeps
-        failing would never use up its share, and would always be tried first.
-        """
+    def record_traffic(self, exchange: Exchange, pacer: Pacer) -> None:
+        """Record the route of an exchange, and count it toward the share of auxiliary peers or of neighbors."""
         if exchange.applied and exchange.is_relayed is not None:
             self._table.touch(exchange.partner).is_relayed = exchange.is_relayed
-        shares_bandwidth = not exchange.is_local or self._filter_by_locality(self._members.auxiliaries, True)
-        if (exchange.applied and shares_bandwidth) or exchange.is_auxiliary:
-            size_bytes = exchange.bytes[0] if exchange.applied else exchange.reserved_bytes
-            self._uploads.append((exchange.is_auxiliary, size_bytes))
+        if exchange.is_auxiliary:
+            self.share.record_auxiliary(exchange, pacer)
+        else:
+            shares_bandwidth = not exchange.is_local or bool(self._filter_by_locality(self._members.auxiliaries, True))
+            self.share.record_neighbor(exchange, shares_bandwidth)
 
     def retry_partners(self) -> None:
         """End the backoff after failures, whose causes may be gone. Bans and requested delays remain."""
@@ -109,6 +96,9 @@ class Matchmaker:
             backoff = self._table.backoff(member.peer_id)
             if backoff.failures and not backoff.offenses:
                 self._table.reset_failures(member.peer_id)
+
+    def _is_working(self, member: Member) -> bool:
+        return bool(member.addresses) and not self._table.backoff(member.peer_id).failures
 
     def _filter_by_locality(self, members: Sequence[Member], is_local: bool) -> list[Member]:
         """Return the members that are on the local network if `is_local` is True, and all other members otherwise."""
@@ -173,4 +163,4 @@ class Matchmaker:
             return False
         if self._stats.gate.is_harmful(partner):
             return False
-        return not exchanges.unanswered(partner) and exchanges.slice_quota(partner, list(exchanges)) > 0
+        return not exchanges.unanswered(partner) and self.slice_quota(partner, list(exchanges)) > 0

@@ -172,6 +172,7 @@ class Pacer:
             keeps it up to date.
         slice_bytes: The recent mean cost of a slice, including the projections that have accompanied it.
         min_slices: Number of slices that this peer saves up for before it makes an offer.
+        interval_s: The minimum time between two offers.
     """
 
     def __init__(self, budget: BandwidthBudget, slice_bytes: float, now_s: float, slices: int = 1) -> None:
@@ -185,7 +186,7 @@ class Pacer:
         self._balance_bytes = self._min_bytes
         self._now_s = now_s
         self._next_offer_s = now_s
-        self._interval_s = 0.0
+        self.interval_s = 0.0
 
     @property
     def allowance(self) -> float:
@@ -221,7 +222,7 @@ class Pacer:
     @property
     def is_upload_limited(self) -> bool:
         """Whether the allowance, rather than the time between two offers, limits this peer's exchanges."""
-        return self.sweep_s > self._interval_s and not self._useful_slice_s
+        return self.sweep_s > self.interval_s and not self._useful_slice_s
 
     @property
     def has_surplus(self) -> bool:
@@ -233,7 +234,7 @@ class Pacer:
         capacity_bytes = max(2 * self._min_bytes, self._bytes_in(max(BURST_S, 2 * interval_s)))
         self._balance_bytes = min(capacity_bytes, self._balance_bytes + self._bytes_in(now_s - self._now_s))
         self._now_s = now_s
-        self._interval_s = interval_s
+        self.interval_s = interval_s
 
     def slices_to_offer(self) -> int:
         """Return the number of slices that this peer can offer now, or 0 if no offer is due."""
@@ -244,12 +245,13 @@ class Pacer:
         """Return the maximum number of slices in an offer, however many tokens have accumulated.
 
         The two sides of an exchange send in turns, so only several concurrent exchanges keep an uplink busy. Offers
-        therefore shrink as the free slices run out.
+        therefore shrink as the free slices run out. A peer cannot use its whole allowance if its exchanges last about
+        as long as the sweep that the allowance pays for, since all slices are then taken.
         """
-        period_s = max(self._interval_s, OFFER_ROUND_TRIPS * rtt_s)
+        period_s = max(self.interval_s, OFFER_ROUND_TRIPS * rtt_s)
         count = self._bytes_in(period_s) / self.slice_bytes * free_slices / self.slices
         if self._useful_slice_s:
-            count = min(count, self._interval_s / self._useful_slice_s)
+            count = min(count, self.interval_s / self._useful_slice_s)
         return min(free_slices, max(self.min_slices, math.ceil(count)))
 
     @property
@@ -285,9 +287,9 @@ class Pacer:
         The interval leaves room for answering one offer per offer made. An auxiliary peer makes none in return, so the
         wait after an exchange with it is half as long.
         """
-        wait_s = self._interval_s / OFFERS_PER_INTERVAL
+        wait_s = self.interval_s / OFFERS_PER_INTERVAL
         if accepted_slices:
-            wait_s = max(self._interval_s, accepted_slices * self._useful_slice_s) / (2 if is_auxiliary else 1)
+            wait_s = max(self.interval_s, accepted_slices * self._useful_slice_s) / (2 if is_auxiliary else 1)
         self._next_offer_s = self._now_s + wait_s
 
     def spend(self, size_bytes: float) -> None:
@@ -309,7 +311,7 @@ class Pacer:
         return self.min_slices * self.slice_bytes
 
     def _credit_bytes(self, is_early: bool) -> float:
-        return (-1 if is_early else 1) * max(self._min_bytes, self._bytes_in(self._interval_s))
+        return (-1 if is_early else 1) * max(self._min_bytes, self._bytes_in(self.interval_s))
 
     def _bytes_in(self, seconds: float) -> float:
         return self.allowance * seconds / 8

@@ -19,17 +19,18 @@ MIN_LAG_S, MAX_LAG_S = 1e-3, 1e9
 
 
 class Report(NamedTuple):
-    """A member's progress, and the lag of its outer momentum."""
+    """A member's progress, the lag of its outer momentum, and its `AuxiliaryShare.diverted`."""
 
     round: int
     stage: Stage
     lag_s: float
+    diverted: float = 0.0
 
     @classmethod
     def of(cls, offer: Offer, summary: StateSummary) -> Report:
         """Return the report in an offer, with all values within bounds."""
         lag_s = min(offer.lag_s, MAX_LAG_S) if offer.lag_s > MIN_LAG_S else MIN_LAG_S
-        return cls(summary.round, summary.stage, lag_s)
+        return cls(summary.round, summary.stage, lag_s, min(offer.diverted, 1.0) if offer.diverted > 0 else 0.0)
 
 
 def median_report(reports: Sequence[Report]) -> Report:

@@ -6,9 +6,9 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from peer.averaging.auxiliary_share import LIMITED_SHARE
 from peer.averaging.codec import ONE_BIT_RATIO
 from peer.averaging.delta import SlicedModel
-from peer.averaging.matchmaker import LIMITED_SHARE
 from peer.averaging.pacing import SERVER_BITS_PER_S, BandwidthBudget
 from peer.errors import ConfigError
 from peer.lm.machines import DAY_S, MachineGroup, online_share

@@ -67,6 +67,7 @@ class AuxiliarySwarm(MemorySwarm):
         self.initial = 1.0
         self.upload = SWEEP_BITS / sweep_s
         self._latency_s = latency_s
+        self._networks: dict[str, MemoryNetwork] = {}
 
     def start_members(self, count: int, frozen: bool = False, **settings: Any) -> list[str]:
         """Start further peers that train, optionally with a frozen tensor that they do not share."""
@@ -79,6 +80,10 @@ class AuxiliarySwarm(MemorySwarm):
     def start_server(self, name: str = SERVERS[0], max_jobs: float = 1e9, **settings: Any) -> None:
         """Start an auxiliary peer."""
         self._start(name, lambda swarm: mix(swarm, max_jobs), 1e9, {"serve": True, **settings})
+
+    def connect(self, name: str, up_bits_per_s: float) -> None:
+        """Change a peer's uplink, without telling the peer."""
+        self._networks[name].connection = Connection(up_bits_per_s, latency_s=self._latency_s)
 
     def weights(self, name: str) -> Tensor:
         """Return a peer's trained tensor."""
@@ -97,7 +102,7 @@ class AuxiliarySwarm(MemorySwarm):
             sign_and_save(
                 AmendmentStore(self.run, home.amendment(self.run.run_id)), Amendment(1, access), self._organizer
             )
-        network = MemoryNetwork(self.hub, name)
+        network = self._networks[name] = MemoryNetwork(self.hub, name)
         connection = Connection(up_bits_per_s, latency_s=self._latency_s)
         asyncio.get_running_loop().call_later(DOWNLOAD_S, setattr, network, "connection", connection)
         config = replace(peer.SwarmConfig(), **settings)

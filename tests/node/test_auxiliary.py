@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import pytest
 import torch
 
-from peer.averaging.matchmaker import AMPLE_SHARE, LIMITED_SHARE
+from peer.averaging.auxiliary_share import AMPLE_SHARE, LIMITED_SHARE
 from peer.replica.auxiliary import auxiliary_weight
 from peer.run.definition import ExchangeConfig, OuterConfig
 from peer.simulation.virtual_runtime import run_virtual
@@ -278,6 +278,62 @@ def test_it_takes_on_no_more_than_its_cpu_allows(tmp_path: Path) -> None:
 
     limited, unlimited = (play(tmp_path / str(each), partial(count_open, max_jobs=each)) for each in (2, 1000))
     assert 2 < limited < 0.6 * unlimited  # An open exchange may also be waiting for the network.
+
+
+@pytest.mark.parametrize(
+    "count",
+    [
+        pytest.param(2, marks=pytest.mark.slow),
+        pytest.param(3, marks=pytest.mark.slow),
+        pytest.param(30, marks=pytest.mark.long),
+    ],
+)
+def test_one_that_is_short_of_upload_slows_nobody_down_and_says_so(tmp_path: Path, count: int) -> None:
+    def start_unequal_members(swarm: AuxiliarySwarm) -> list[str]:
+        members = []
+        for upload in [swarm.upload * (1, 0.5, 2)[index % 3] for index in range(count)]:
+            swarm.upload = upload
+            members += swarm.start_members(1)
+        return members
+
+    async def count_slices(swarm: AuxiliarySwarm, members: list[str]) -> int:
+        since_s = runtime.monotonic()
+        await asyncio.sleep(period_s)
+        return sum(each["slices"] for name in members for each in swarm.exchanges(name, since_s=since_s))
+
+    async def without_server(swarm: AuxiliarySwarm) -> int:
+        members = start_unequal_members(swarm)
+        await asyncio.sleep(20)
+        return await count_slices(swarm, members)
+
+    async def with_server(swarm: AuxiliarySwarm) -> None:
+        def alarms() -> list[bool]:
+            return [each["on"] for each in swarm.events(SERVER, "alarm") if each["what"] == "overloaded"]
+
+        thin_bits_per_s = max(0.5, count / 10) * swarm.upload
+        members = start_unequal_members(swarm)
+        swarm.start_server()
+        await asyncio.sleep(40)
+        assert not alarms()
+        swarm.connect(SERVER, thin_bits_per_s)
+        await asyncio.sleep(80)
+        short = await count_slices(swarm, members)
+        print("RES", slices, short)
+        assert short > 0.9 * slices
+        async with asyncio.timeout(900):  # Few members make few offers, so it takes longer to be sure.
+            while not alarms():
+                await asyncio.sleep(5)
+        print("RES", runtime.monotonic())
+        swarm.connect(SERVER, 1e9)
+        await swarm.until(lambda: alarms() == [True, False])
+        await asyncio.sleep(20)
+        print("RES", runtime.monotonic(), share_of_upload(swarm, members, SERVER, runtime.monotonic() - 20))
+        assert share_of_upload(swarm, members, SERVER, runtime.monotonic() - 20) > LIMITED_SHARE - 0.15
+
+    period_s = max(40, 240 / count)
+    options = {"run": replace(RUN, round_seconds=60.0), "latency_s": 0.02}
+    slices = play(tmp_path / "without", without_server, **options)
+    play(tmp_path / "with", with_server, **options)
 
 
 @pytest.mark.slow

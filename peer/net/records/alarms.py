@@ -23,6 +23,7 @@ KINDS = (
     "waiting",
     "awaiting-rollback",
     "disk-full",
+    "overloaded",
 )
 """The kind for each bit of the mask, starting with the lowest. The first stands for all kinds that are not listed."""
 

@@ -79,7 +79,7 @@ class Echo(_message.Message):
     def __init__(self, sent_s: _Optional[float] = ..., received_s: _Optional[float] = ..., size_bytes: _Optional[int] = ..., lag_s: _Optional[float] = ..., frame_bytes: _Optional[int] = ..., late_s: _Optional[float] = ...) -> None: ...
 
 class Offer(_message.Message):
-    __slots__ = ("protocol", "run_id", "exchange_id", "compute_ms", "slices", "max_slices", "projections", "allowance_bits_per_s", "summary", "batches", "mixing", "one_bit", "lag_s")
+    __slots__ = ("protocol", "run_id", "exchange_id", "compute_ms", "slices", "max_slices", "projections", "allowance_bits_per_s", "summary", "batches", "mixing", "one_bit", "lag_s", "diverted")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     EXCHANGE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -93,6 +93,7 @@ class Offer(_message.Message):
     MIXING_FIELD_NUMBER: _ClassVar[int]
     ONE_BIT_FIELD_NUMBER: _ClassVar[int]
     LAG_S_FIELD_NUMBER: _ClassVar[int]
+    DIVERTED_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
     exchange_id: bytes
@@ -106,7 +107,8 @@ class Offer(_message.Message):
     mixing: Mixing
     one_bit: bool
     lag_s: float
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., exchange_id: _Optional[bytes] = ..., compute_ms: _Optional[int] = ..., slices: _Optional[_Iterable[int]] = ..., max_slices: _Optional[int] = ..., projections: _Optional[_Iterable[int]] = ..., allowance_bits_per_s: _Optional[float] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., batches: _Optional[int] = ..., mixing: _Optional[_Union[Mixing, _Mapping]] = ..., one_bit: bool = ..., lag_s: _Optional[float] = ...) -> None: ...
+    diverted: float
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., exchange_id: _Optional[bytes] = ..., compute_ms: _Optional[int] = ..., slices: _Optional[_Iterable[int]] = ..., max_slices: _Optional[int] = ..., projections: _Optional[_Iterable[int]] = ..., allowance_bits_per_s: _Optional[float] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., batches: _Optional[int] = ..., mixing: _Optional[_Union[Mixing, _Mapping]] = ..., one_bit: bool = ..., lag_s: _Optional[float] = ..., diverted: _Optional[float] = ...) -> None: ...
 
 class Answer(_message.Message):
     __slots__ = ("reason", "detail", "round", "compute_ms", "retry_after_ms", "records", "work_weight", "slices", "projections", "swapped", "one_bit", "counter", "batches", "mixing")
