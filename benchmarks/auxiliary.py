@@ -23,7 +23,7 @@ from torch import nn
 
 import peer
 from benchmarks.harness import PEER, ROOT, BenchmarkError, Report, appoint_auxiliary, log, measure_commit, run_benchmark
-from peer.averaging.auxiliary_share import LIMITED_SHARE
+from peer.averaging.auxiliary import LIMITED_SHARE
 from peer.averaging.pacing import UPLOAD_SHARE
 from peer.averaging.slices import MAX_SLICES
 from peer.events import EventRecord
@@ -74,7 +74,7 @@ def measure(options: Namespace, folder: Path) -> Report:
     with (folder / "server.log").open("wb") as output:
         server = psutil.Popen(command, cwd=ROOT, stdout=output, stderr=subprocess.STDOUT)
     try:
-        with patch("peer.averaging.averager.CPU_SHARE", 1e9):
+        with patch("peer.averaging.bandwidth_account.CPU_SHARE", 1e9):
             slices, cpu_s, sent_bits = _exchange(run, home, model, server, options.sweeps)
         peak_bytes = 1024 * int(Path(f"/proc/{server.pid}/status").read_text().partition("VmHWM:")[2].split()[0])
     finally:

@@ -191,7 +191,7 @@ Attack = Callable[[SwarmPeer, Sequence[SwarmPeer]], None]
 def present_weights(peer: SwarmPeer, weights_for: Callable[[str], Tensors]) -> None:
     """Make each exchange of a peer read the weights that `weights_for` returns for the id of the partner."""
     averager = peer.averager
-    offer = averager.offer
+    offer = averager.initiator.offer
     answer_offer = averager.answer_offer
     shown = ContextVar[Callable[[], Tensors]]("shown")  # Each exchange has its own task, and thus its own value.
 
@@ -206,7 +206,7 @@ def present_weights(peer: SwarmPeer, weights_for: Callable[[str], Tensors]) -> N
     def read_false(function: Callable[[Tensors], Tensor], has_buffers: bool = False) -> Tensor:
         return function(shown.get(lambda: peer.replica.state.weights)())
 
-    averager.offer = offer_false  # type: ignore[method-assign]
+    averager.initiator.offer = offer_false  # type: ignore[method-assign]
     averager.answer_offer = answer_false  # type: ignore[method-assign]
     averager.view.read = read_false  # type: ignore[method-assign]
 

@@ -296,7 +296,7 @@ def run_daemon(ready: str, is_busy: bool) -> None:
         patch("peer.lm.training.trainer.ValidationSet.windows", lambda *_: None),
         patch("peer.replica.checkpoints.checkpointer.Checkpointer.is_due", False),
         patch("peer.lm.daemon.daemon.lower_priority", lambda: None),
-        patch("peer.averaging.averager.CPU_SHARE", math.inf),
+        patch("peer.averaging.bandwidth_account.CPU_SHARE", math.inf),
     ):
         peer_main()
 

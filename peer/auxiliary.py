@@ -1,7 +1,7 @@
 """The main loop of an auxiliary peer, which takes the place of a training script and its `peer.Optimizer`.
 
 An auxiliary peer is an ordinary member with the same life cycle. What differs is its replica
-(`peer.replica.auxiliary`) and the way in which it answers offers (`peer.averaging.admission`).
+(`peer.replica.auxiliary`) and the way in which it answers offers (`peer.averaging.auxiliary`).
 """
 
 from __future__ import annotations

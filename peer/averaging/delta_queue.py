@@ -97,9 +97,8 @@ class DeltaQueue:
             # because it refers to the old weights.
             if replica.stage is Stage.FINAL or replica.revision != exchange.revision:
                 return
-            # With non-IID data, a healthy partner may raise this peer's loss. An auxiliary peer has no gradients, which
-            # could measure a delta or could be wrong, and neither has a peer that is done.
-            has_gradients = not (replica.stage > Stage.TRAINING or replica.is_auxiliary or exchange.is_auxiliary)
+            # With non-IID data, a healthy partner may raise this peer's loss. A peer that is done has no gradients.
+            has_gradients = replica.stage <= Stage.TRAINING and exchange.policy.has_gradients
             is_measured = has_gradients and not replica.run.exchange.non_iid and exchange.gap.averaged == 1
             is_measured &= exchange.pull >= MIN_MEASURED_PULL and exchange.sweeps > 0
             batches = range(len(delta.layout.batches))

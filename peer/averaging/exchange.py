@@ -12,6 +12,7 @@ from peer.averaging.delta import Delta
 from peer.averaging.divergence import estimate_divergence
 from peer.averaging.exchange_driver import ExchangeDriver
 from peer.averaging.negotiation import check_norm
+from peer.averaging.policy import Policy
 from peer.averaging.protocol import ExchangeProtocol, ExchangeState
 from peer.errors import Refusal
 from peer.membership.work_counter import WorkCounter
@@ -27,7 +28,7 @@ class Exchange:
 
     Attributes:
         role: "initiator" if this peer offered the exchange, otherwise "responder".
-        is_auxiliary: Whether the partner is an auxiliary peer.
+        policy: The rules that depend on who the two sides are.
         is_relayed: Whether the stream passes through a relay, or None if this peer is the responder.
         is_local: Whether the stream stays on the local network. Until the partner has been dialed, this is a guess
             based on the previous exchange with it.
@@ -59,7 +60,7 @@ class Exchange:
     role: str
     partner: str
     exchange_id: bytes
-    is_auxiliary: bool = False
+    policy: Policy = field(default_factory=Policy)
     is_relayed: bool | None = None
     is_local: bool = False
     slices: Sequence[int] = ()

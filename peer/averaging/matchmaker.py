@@ -8,13 +8,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from peer.averaging.auxiliary_share import AuxiliaryShare
+from peer.averaging.auxiliary import AuxiliaryShare, WithAuxiliary
 from peer.averaging.exchange import Exchange
+from peer.averaging.gate import Gate
 from peer.averaging.neighbors import Neighbors
 from peer.averaging.open_exchanges import OpenExchanges
-from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.pacing import Pacer
-from peer.averaging.partners import MAX_PREFERENCE, choose_partner
+from peer.averaging.partners import MAX_PREFERENCE, PartnerTable, choose_partner
+from peer.averaging.policy import Policy
 from peer.errors import Refusal
 from peer.membership.member_list import MemberList
 from peer.net.records.liveness import is_fresh
@@ -39,15 +40,16 @@ class Matchmaker:
         self,
         members: MemberList,
         replica: Replica,
-        stats: ExchangeStats,
+        table: PartnerTable,
+        gate: Gate,
         exchanges: OpenExchanges,
         generator: random.Random,
     ) -> None:
-        self.neighbors = Neighbors(stats.table, random.Random(runtime.rng().randbytes(16)))
+        self.neighbors = Neighbors(table, random.Random(runtime.rng().randbytes(16)))
         self._members = members
         self._replica = replica
-        self._stats = stats
-        self._table = stats.table
+        self._gate = gate
+        self._table = table
         self._exchanges = exchanges
         self._random = generator
         self.share = AuxiliaryShare(replica)
@@ -75,6 +77,14 @@ class Matchmaker:
         partner = self._choose_among(neighbors, own, max_lag)
         return partner if isinstance(partner, Member) else self._choose_among(auxiliaries, own, max_lag)
 
+    def policy_for(self, partner: str) -> Policy:
+        """Return the rules for an exchange that this peer offers to a partner."""
+        return WithAuxiliary(self.share) if self._members.is_auxiliary(partner) else Policy()
+
+    def is_local(self, partner: str) -> bool:
+        """Return whether the last exchange with a partner stayed on the local network."""
+        return bool(self._table.get(partner).is_local)
+
     def slice_quota(self, partner: str, counted: Sequence[Exchange]) -> int:
         """Return the maximum number of slices in an offer to a partner, given the `counted` open exchanges."""
         held = sum(len(each.slices) for each in counted if each.partner == partner)
@@ -84,11 +94,21 @@ class Matchmaker:
         """Record the route of an exchange, and count it toward the share of auxiliary peers or of neighbors."""
         if exchange.applied and exchange.is_relayed is not None:
             self._table.touch(exchange.partner).is_relayed = exchange.is_relayed
-        if exchange.is_auxiliary:
-            self.share.record_auxiliary(exchange, pacer)
-        else:
-            shares_bandwidth = not exchange.is_local or bool(self._filter_by_locality(self._members.auxiliaries, True))
-            self.share.record_neighbor(exchange, shares_bandwidth)
+        shares_bandwidth = not exchange.is_local or bool(self._filter_by_locality(self._members.auxiliaries, True))
+        self.share.record(exchange, pacer, shares_bandwidth)
+
+    def record_success(self, exchange: Exchange) -> None:
+        """Record where the partner of a completed exchange is, whether it has chosen this peer, and if it must rest."""
+        self._table.touch(exchange.partner).is_local = exchange.is_local
+        if exchange.role == "responder":
+            self.neighbors.accept(exchange.partner)
+        if exchange.retry_after_s:
+            self._table.record_busy(exchange.partner, runtime.monotonic(), exchange.retry_after_s)
+
+    def record_failure(self, exchange: Exchange) -> None:
+        """Count a failed exchange as the partner's turn if it is to blame, so that it cannot occupy this peer."""
+        if exchange.is_wasted_by_partner:
+            self._table.record_exchange(exchange.partner)
 
     def retry_partners(self) -> None:
         """End the backoff after failures, whose causes may be gone. Bans and requested delays remain."""
@@ -102,7 +122,7 @@ class Matchmaker:
 
     def _filter_by_locality(self, members: Sequence[Member], is_local: bool) -> list[Member]:
         """Return the members that are on the local network if `is_local` is True, and all other members otherwise."""
-        return [each for each in members if bool(self._table.get(each.peer_id).is_local) == is_local]
+        return [each for each in members if self.is_local(each.peer_id) == is_local]
 
     def _choose_among(self, members: Sequence[Member], own: StateSummary, max_lag: int) -> Member | Refusal:
         checked = [(each, check_partner(own, each.summary)) for each in members if self._can_offer_to(each)]
@@ -146,7 +166,7 @@ class Matchmaker:
             if record and (abs(record.round - own.round) > max_lag or check_partner(own, record.summary)):
                 return False
             has_failed = self._table.backoff(peer_id).failures or self._members.check_access(peer_id)
-            return not (has_failed or self._stats.gate.is_harmful(peer_id))
+            return not (has_failed or self._gate.is_harmful(peer_id))
 
         return [
             each if each.peer_id in live else each.with_summary(replace(own, work_weight=each.summary.work_weight))
@@ -161,6 +181,6 @@ class Matchmaker:
             # This peer can reach the partner only through a relay, whereas the partner can dial it directly. It
             # therefore leaves the offers to the partner.
             return False
-        if self._stats.gate.is_harmful(partner):
+        if self._gate.is_harmful(partner):
             return False
         return not exchanges.unanswered(partner) and self.slice_quota(partner, list(exchanges)) > 0

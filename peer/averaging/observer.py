@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable
 from functools import partial
 
+from peer.averaging.gate import Gate
 from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.pacing import Pacers, SweepTimer
 from peer.membership.member_list import MemberList
@@ -45,11 +46,12 @@ class SwarmObserver:
     """
 
     def __init__(
-        self, members: MemberList, replica: Replica, stats: ExchangeStats, pacers: Pacers, block_advice: str
+        self, members: MemberList, replica: Replica, gate: Gate, stats: ExchangeStats, pacers: Pacers, block_advice: str
     ) -> None:
         self._members = members
         self._replica = replica
         self._run = replica.run
+        self._gate = gate
         self._stats = stats
         self._pacers = pacers
         self._block_advice = block_advice
@@ -87,7 +89,7 @@ class SwarmObserver:
         replica = self._replica
         members = self._members
         live = [each for each in members.trainers if members.is_possible(each.summary)]
-        gate = self._stats.gate
+        gate = self._gate
         gate.trailing = {each.peer_id for each in live if self._is_trailing(each.claims)}
         idle = {each.peer_id for each in live if gate.is_harmful(each.peer_id)} | gate.faulty.keys()
         status = replica.status
@@ -109,7 +111,7 @@ class SwarmObserver:
         speeds = {each.peer_id: max(each.claims.tokens_per_s or 0.0, each.summary.work_weight**2) for each in trainers}
         outliers = {name for name, speed in speeds.items() if speed > REPORTED_EXCESS * replica.max_speed}
         online = {each.peer_id for each in self._members.live}
-        may_differ = online & self._stats.gate.faulty.keys()
+        may_differ = online & self._gate.faulty.keys()
         advice = ". ".join(filter(None, [NON_IID_ADVICE if may_differ else "", self._block_advice]))
         self._stats.report_distrusted(online, outliers, advice)
 

@@ -23,16 +23,8 @@ from peer.membership.member_list import MemberList
 from peer.replica.replica import Replica
 from peer.system import runtime
 
-MAX_OPEN = 16
 MAX_PER_PARTNER = 6
-"""Maximum number of open exchanges, in total and with one partner.
-
-An exchange takes about 20 round trips, most of them in TCP slow start, so a peer with a long delay needs many
-concurrent exchanges to use its allowance. Otherwise, the token bucket keeps their number far below these limits.
-"""
-
-MAX_AUXILIARY_OPEN = 256
-"""Replaces `MAX_OPEN` on an auxiliary peer, which serves many members at once."""
+"""Maximum number of open exchanges with one partner. `Policy.max_open` limits their total."""
 
 MAX_TOTAL_PULL = 1.0
 """Limit on the sum of `Exchange.pull` over the exchanges that share a slice.
@@ -62,6 +54,7 @@ class OpenExchanges:
     Args:
         deltas: Holds the exchanges that have ended, but whose deltas have not been applied yet.
         slices: Number of slices of the model.
+        max_open: Maximum number of open exchanges.
         generator: Randomizes the order in which slices are offered and accepted.
 
     Attributes:
@@ -69,14 +62,20 @@ class OpenExchanges:
     """
 
     def __init__(
-        self, members: MemberList, replica: Replica, deltas: DeltaQueue, slices: int, generator: random.Random
+        self,
+        members: MemberList,
+        replica: Replica,
+        deltas: DeltaQueue,
+        slices: int,
+        max_open: int,
+        generator: random.Random,
     ) -> None:
         self.is_suspended = False
         self._members = members
         self._replica = replica
         self._deltas = deltas
         self._slices = slices
-        self._max_open = MAX_AUXILIARY_OPEN if replica.is_auxiliary else MAX_OPEN
+        self._max_open = max_open
         self._exchanges: list[Exchange] = []
         self._order = SliceOrder(slices, generator)
         self._projection_order = SliceOrder(GROUPS, generator)
@@ -161,14 +160,12 @@ class OpenExchanges:
         """Return the maximum number of slices for another exchange with a partner, given the `counted` exchanges.
 
         An exchange covers at most half of the model. If there are other peers, so do all exchanges with one partner,
-        because a partner that stalls would otherwise block all averaging. That does not apply to an auxiliary peer,
-        which gets nearly all of a member's upload, and which the organizer has appointed.
+        because a partner that stalls would otherwise block all averaging, unless their `Policy` allows more.
         """
         shared = [each for each in counted if each.partner == partner]
         if len(shared) >= MAX_PER_PARTNER:
             return 0
-        is_auxiliary = self._replica.is_auxiliary or self._members.is_auxiliary(partner)
-        is_limited = bool(shared) and not is_auxiliary and len(self._members.live) > 1
+        is_limited = len(self._members.live) > 1 and not any(each.policy.may_hold_all_slices for each in shared)
         held = sum(len(each.slices) for each in shared) if is_limited else 0
         return max(0, math.ceil(self._slices / 2) - held)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from statistics import mode
 
@@ -66,17 +66,16 @@ class ExchangeStats:
     """Counts and logs exchanges, and enters their outcomes in the table of partners.
 
     Args:
-        events: The event log, or None to disable logging (used by simulated peers).
-        now: Function that returns the current time in seconds. Used to track each partner's backoff period.
+        events: The event log.
+        table: Receives each partner's turns and failures.
+        gate: Is told which exchanges were refused as too far, and knows the faulty partners.
     """
 
-    def __init__(self, events: EventLog | None, now: Callable[[], float] = runtime.monotonic) -> None:
+    def __init__(self, events: EventLog, table: PartnerTable, gate: Gate) -> None:
         self.counts = Counts()
-        self.table = PartnerTable()
-        self.table.advance(runtime.uptime())
-        self.gate = Gate(self.table)
-        self._log = events.write if events else lambda _: None
-        self.now = now
+        self._table = table
+        self._gate = gate
+        self._log = events.write
         self.divergence = DivergenceMonitor()
         self._refusals: deque[Refusal] = deque(maxlen=RECENT_REFUSALS)  # since the last completed exchange
         self._no_partner_reason = ""
@@ -92,12 +91,12 @@ class ExchangeStats:
         """Record a completed exchange."""
         self._count(exchange.bytes_sent, exchange.bytes_received)
         self.counts.exchanges += 1
-        self.table.record_exchange(exchange.partner)
-        self.table.reset_failures(exchange.partner)
+        self._table.record_exchange(exchange.partner)
+        self._table.reset_failures(exchange.partner)
         self._no_partner_reason = ""
         self._log(exchange)
         self._refusals.clear()
-        self.gate.record_outcome(exchange.partner, is_refused=False)
+        self._gate.record_outcome(exchange.partner, is_refused=False)
         is_measured = exchange.divergence is not None
         if is_measured and self.divergence.add(exchange.partner, exchange.divergence or 0.0, exchange.slices):
             warning = self.divergence.warning
@@ -119,7 +118,7 @@ class ExchangeStats:
         self._count(*exchange.bytes)
         self.counts.failed += 1
         if refusal.reason == "frozen" and exchange.protocol is not None and exchange.protocol.is_aborted_by_partner:
-            self.table.touch(exchange.partner).is_frozen = True
+            self._table.touch(exchange.partner).is_frozen = True
         self._back_off(exchange.partner, refusal, record_expires_s=exchange.record_expires_s)
         exchange_id = exchange.exchange_id.hex()
         self._log(Skip(exchange.partner, "failed", refusal.reason, refusal.detail, *exchange.bytes, exchange_id))
@@ -148,9 +147,9 @@ class ExchangeStats:
             "it claims to be far faster than the run allows (if it is, raise that with: peer run amend --max-speed)"
         )
         reasons = dict.fromkeys(outliers, too_fast)
-        reasons |= {partner: FAULTS[reason] for partner, reason in self.gate.faulty.items() if partner in live}
+        reasons |= {partner: FAULTS[reason] for partner, reason in self._gate.faulty.items() if partner in live}
         for partner in live:
-            if self.table.backoff(partner).offenses >= OFFENSES_UNTIL_BAN:
+            if self._table.backoff(partner).offenses >= OFFENSES_UNTIL_BAN:
                 reasons[partner] = "it keeps sending invalid data and is banned"
         if reasons != self._reported:
             self._reported = reasons
@@ -166,13 +165,13 @@ class ExchangeStats:
         """Record a refusal, and back off from the partner for a time that depends on how serious the reason is."""
         self._refusals.append(refusal)
         if refusal.reason in STRAY_REASONS:
-            self.gate.record_outcome(partner, is_refused=True)
+            self._gate.record_outcome(partner, is_refused=True)
         if refusal.reason in TRANSIENT:
-            self.table.record_busy(partner, self.now(), retry_after_s)
+            self._table.record_busy(partner, runtime.monotonic(), retry_after_s)
         elif refusal.reason in OFFENSES:
-            self.table.record_offense(partner, self.now())
+            self._table.record_offense(partner, runtime.monotonic())
         else:
-            self.table.record_failure(partner, self.now(), record_expires_s)
+            self._table.record_failure(partner, runtime.monotonic(), record_expires_s)
 
 
 def _describe_distrust(reasons: Mapping[str, str], advice: str) -> str:

@@ -281,15 +281,15 @@ class Pacer:
         needed_bytes = max(0.0, self.slice_bytes - self._credit_bytes(is_early))
         return max(0.0, needed_bytes - self._balance_bytes) / self._bytes_in(1.0)
 
-    def record_offer(self, accepted_slices: int = 0, is_auxiliary: bool = False) -> None:
+    def record_offer(self, accepted_slices: int = 0, is_mutual: bool = True) -> None:
         """Postpone the next offer. Call this method when an offer is made, and again if it is accepted.
 
-        The interval leaves room for answering one offer per offer made. An auxiliary peer makes none in return, so the
-        wait after an exchange with it is half as long.
+        The interval leaves room for answering one offer per offer made. If the partner makes none in return, so that
+        `is_mutual` is False, the wait is half as long.
         """
         wait_s = self.interval_s / OFFERS_PER_INTERVAL
         if accepted_slices:
-            wait_s = max(self.interval_s, accepted_slices * self._useful_slice_s) / (2 if is_auxiliary else 1)
+            wait_s = max(self.interval_s, accepted_slices * self._useful_slice_s) / (1 if is_mutual else 2)
         self._next_offer_s = self._now_s + wait_s
 
     def spend(self, size_bytes: float) -> None:

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from peer.averaging.auxiliary_share import LIMITED_SHARE
+from peer.averaging.auxiliary import LIMITED_SHARE
 from peer.averaging.codec import ONE_BIT_RATIO
 from peer.averaging.delta import SlicedModel
 from peer.averaging.pacing import SERVER_BITS_PER_S, BandwidthBudget

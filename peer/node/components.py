@@ -42,7 +42,7 @@ class Components:
         )
         self.averager = Averager(config.bandwidth, members, replica, events, _block_advice(home, run))
         self.state_server = StateServer(replica, members, home.path)
-        self.averager.is_serving_state = lambda: bool(self.state_server.remote_streams)
+        self.averager.account.is_serving_state = lambda: bool(self.state_server.remote_streams)
         self.replacer = StateReplacer(validator, home, events.write, self.checkpoints, self.averager.suspend)
         self.sync = StateSync(members, self.replacer, home, events, lambda: self.averager.has_strayed)
         self.offline_alarm = OfflineModelAlarm(members, replica, events.write)

@@ -131,7 +131,7 @@ class HealthMonitor:
         round_s = max(status.round_s, components.replica.run.round_seconds or 0.0)  # A budget shortens the last round.
         if not is_idle:
             self._set_alarm("no-exchanges", "", "the no-exchanges alarm has been cleared")
-        elif self._idle_s > max(MIN_IDLE_S, IDLE_ROUNDS * max(round_s, averager.interval_s)):
+        elif self._idle_s > max(MIN_IDLE_S, IDLE_ROUNDS * max(round_s, averager.account.interval_s)):
             detail = f"no exchange for {duration(self._idle_s)} with {counted(online, 'other peer')} online"
             is_apart = all(check_partner(components.replica.summary, each.summary) for each in self._members.live)
             obstacle = components.sync.disk_problem or (is_apart and components.sync.obstacle) or averager.obstacle

@@ -126,7 +126,7 @@ class RequestServer:
             await refuse(stream, Refusal("starting", "this peer has no model yet; try another peer"))
         elif message.HasField("inquiry"):
             # Answer inquiries even while inactive, because the partner is waiting for the outcome of an exchange.
-            await components.averager.answer_inquiry(stream, message.inquiry)
+            await components.averager.responder.answer_inquiry(stream, message.inquiry)
         elif inactive is not None:
             await refuse(stream, inactive)
         elif message.HasField("offer"):

@@ -74,7 +74,7 @@ class ExchangePeer:
         if message.HasField("offer"):
             await self.averager.answer_offer(stream, message.offer)
         elif message.HasField("inquiry"):
-            await self.averager.answer_inquiry(stream, message.inquiry)
+            await self.averager.responder.answer_inquiry(stream, message.inquiry)
 
     async def renew_records(self) -> None:
         """Publish this peer's record and read the other records, more often than a daemon does."""
@@ -85,7 +85,7 @@ class ExchangePeer:
 
     async def offer_to(self, partner: str) -> None:
         """Offer one exchange to a peer."""
-        await self.averager.offer(next(member for member in self.members.live if member.peer_id == partner))
+        await self.averager.initiator.offer(next(member for member in self.members.live if member.peer_id == partner))
 
     @property
     def is_idle(self) -> bool:

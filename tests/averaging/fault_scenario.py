@@ -11,8 +11,8 @@ from typing import Any
 
 import torch
 
-from peer.averaging.averager import IDLE_TIMEOUT_S
 from peer.averaging.exchange import Exchange
+from peer.averaging.exchange_runner import IDLE_TIMEOUT_S
 from peer.averaging.pacing import BandwidthBudget
 from peer.averaging.protocol import MESSAGE_EVENTS, TABLE, ExchangeEvent, ExchangeProtocol, ExchangeState
 from peer.net.memory_network import MemoryHub
@@ -143,7 +143,7 @@ class Scenario:
         """Have the given peers offer exchanges until each has completed one with Cat."""
         for name in names:
             self._run(name, self.peers[name].averager.run())
-        while not all(self.peers[name].averager._stats.table.last_exchange("cat") for name in names):
+        while not all(self.peers[name].averager.table.last_exchange("cat") for name in names):
             await asyncio.sleep(STEP_S)
 
     async def end(self) -> None:

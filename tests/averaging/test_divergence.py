@@ -5,8 +5,18 @@ from __future__ import annotations
 import math
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from peer.averaging.divergence import ALARM_OFF, ALARM_ON, MIN_SLICES, DivergenceMonitor, estimate_divergence
+from peer.averaging.divergence import (
+    ALARM_OFF,
+    ALARM_ON,
+    MAX_AGE,
+    MIN_SLICES,
+    DivergenceMonitor,
+    PartnerMedian,
+    estimate_divergence,
+)
 from peer.lm.training.evaluation import WeightSpread
 from tests.support.tensors import Pair, normal
 
@@ -68,3 +78,21 @@ def test_a_peer_that_returns_and_catches_up_raises_no_alarm() -> None:
     monitor = DivergenceMonitor()
     for number in range(40):  # Each exchange covers half of the model, and a sweep removes a third of the distance.
         assert not monitor.add("abcdefghij"[number % 10], 0.1 + 0.9 * (2 / 3) ** (number // 2), 8)
+
+
+HONEST = {"ben": 1.0, "cat": 1.1, "dan": 1.2, "fay": 1.3}
+
+
+@given(st.lists(st.tuples(st.sampled_from(["eve", "mallory", "trudy"]), st.floats(0, 1e30)), max_size=50))
+def test_a_minority_cannot_move_the_median_beyond_the_others(votes: list[tuple[str, float]]) -> None:
+    median = PartnerMedian()
+    for vote in [*HONEST.items(), *votes]:
+        median.add(*vote)
+    assert median.value is not None and min(HONEST.values()) <= median.value <= max(HONEST.values())
+
+
+def test_partners_that_have_left_stop_counting() -> None:
+    median = PartnerMedian()
+    for vote in [*HONEST.items(), *[("gus", 5.0)] * MAX_AGE]:
+        median.add(*vote)
+    assert median.value == 5

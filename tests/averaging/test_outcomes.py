@@ -10,7 +10,9 @@ import pytest
 from peer import events
 from peer.averaging.divergence import ALARM_ON
 from peer.averaging.exchange import Exchange
+from peer.averaging.gate import Gate
 from peer.averaging.outcomes import ExchangeStats
+from peer.averaging.partners import PartnerTable
 from peer.errors import Refusal
 from peer.events import EventRecord
 from peer.system import event_log
@@ -22,7 +24,8 @@ BUSY = Refusal("busy", "it is in another exchange")
 
 @pytest.fixture
 def stats(tmp_path: Path) -> ExchangeStats:
-    return ExchangeStats(EventLog(tmp_path / "events.jsonl"))
+    table = PartnerTable()
+    return ExchangeStats(EventLog(tmp_path / "events.jsonl"), table, Gate(table))
 
 
 def logged(folder: Path) -> list[EventRecord]:

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from peer.averaging.reports import MIN_LAG_S, Report, median_report
+from peer.averaging.auxiliary import MIN_LAG_S, Report, median_report
 from peer.net.records.summary import StateSummary
 from peer.net.wire.peer_pb2 import Offer
 from peer.progress.stage import Stage

@@ -21,7 +21,8 @@ from torch import Tensor
 
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.exchange import Exchange
-from peer.averaging.outcomes import ExchangeStats
+from peer.averaging.gate import Gate
+from peer.averaging.partners import PartnerTable
 from peer.errors import OutOfMemory, ProtocolError
 from peer.lm.optim.config import InnerConfig
 from peer.replica.checkpoints import checkpoint, checkpoint_list
@@ -192,7 +193,7 @@ def test_encoding_ends_the_exchange_as_busy(leg: int) -> None:
 
 def queue_delta(peer: Peer, pair: Pair) -> Callable[[], None]:
     """Queue the delta of an exchange, and return a function that applies it."""
-    deltas = DeltaQueue(peer.replica, ExchangeStats(None).gate, 1, Random(0))
+    deltas = DeltaQueue(peer.replica, Gate(PartnerTable()), 1, Random(0))
     exchange = Exchange("responder", "ben", bytes(16), sweeps=1.0, protocol=pair.responder, slices=(0,), model_norm=1e3)
     adding = deltas.add(exchange)
     assert adding is not None

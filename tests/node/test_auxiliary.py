@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import pytest
 import torch
 
-from peer.averaging.auxiliary_share import AMPLE_SHARE, LIMITED_SHARE
+from peer.averaging.auxiliary import AMPLE_SHARE, LIMITED_SHARE
 from peer.replica.auxiliary import auxiliary_weight
 from peer.run.definition import ExchangeConfig, OuterConfig
 from peer.simulation.virtual_runtime import run_virtual

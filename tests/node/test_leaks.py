@@ -92,10 +92,10 @@ async def test_completed_and_failed_exchanges_leak_no_resources(tmp_path: Path) 
     partner = Member(swarm.run.run_id, ben.peer_id, addresses, 0, 0, 0.0)
     samples = []
     for number in range(EXCHANGES):
-        await averager.offer(partner)
+        await averager.initiator.offer(partner)
         async with asyncio.timeout(DEADLINE_S):  # Some offers are declined.
             while min(averager.counts.exchanges, averager.counts.failed) < number / 3:
-                await averager.offer(partner)
+                await averager.initiator.offer(partner)
         if number % 32 == 0:
             # The simulated DHT keeps every record, which would count as a leak in proportion to the test's duration.
             swarm.hub.signed = dict(list(swarm.hub.signed.items())[-8:])

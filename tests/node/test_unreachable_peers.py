@@ -49,7 +49,7 @@ async def test_dead_peer_is_reported_once(tmp_path: Path) -> None:
         return sum(event["reason"] == "unreachable" for event in swarm.events("ann", "skip"))
 
     await swarm.until(failures)
-    rests_until_s = ann.averager._stats.table.backoff("ben").until_s
+    rests_until_s = ann.averager.table.backoff("ben").until_s
     await swarm.until(lambda: runtime.monotonic() > rests_until_s + 1)
     assert swarm.hub.records[record] in swarm.members("ann").live  # a renewed record would trigger a retry
     assert failures() == 1

@@ -59,6 +59,8 @@ if __name__ == "__main__":
     with (
         patch.object(Trainer, "step", step),
         patch.object(GradientAccumulator, "loss", lambda self, _: measure_loss(self.model)),
-        patch("peer.averaging.averager.CPU_SHARE", math.inf),  # With a GPU, the codec does not compete with training.
+        patch(
+            "peer.averaging.bandwidth_account.CPU_SHARE", math.inf
+        ),  # With a GPU, the codec does not compete with training.
     ):
         main(sys.argv[1:])

@@ -82,7 +82,7 @@ def main(home: str, layers: int, seconds: float, link: str = "") -> None:
 
 if __name__ == "__main__":
     with (
-        patch("peer.averaging.averager.CPU_SHARE", math.inf),  # as on a GPU
+        patch("peer.averaging.bandwidth_account.CPU_SHARE", math.inf),  # as on a GPU
         patch("peer.replica.checkpoints.checkpointer.Checkpointer.is_due", False),
     ):
         main(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), *sys.argv[4:])

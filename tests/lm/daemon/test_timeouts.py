@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import fields
 
-from peer.averaging import averager, exchange_driver, outcomes, partners, protocol
+from peer.averaging import averager, exchange_driver, exchange_runner, outcomes, partners, protocol
 from peer.lm.daemon import daemon
 from peer.lm.daemon.config import Config
 from peer.membership import member_list
@@ -19,16 +19,18 @@ def test_no_timeout_is_configurable() -> None:
 
 
 def test_frames_are_acknowledged_before_the_idle_timeout() -> None:
-    assert ledbat.LONG_FRAME_S < protocol.ACK_S < averager.IDLE_TIMEOUT_S
+    assert ledbat.LONG_FRAME_S < protocol.ACK_S < exchange_runner.IDLE_TIMEOUT_S
 
 
 def test_a_stream_at_the_lowest_rate_makes_progress_before_the_idle_timeout() -> None:
-    assert 8 * exchange_driver.MIN_PROGRESS_BYTES / ledbat.MIN_BITS_PER_S + protocol.ACK_S < averager.IDLE_TIMEOUT_S
+    assert (
+        8 * exchange_driver.MIN_PROGRESS_BYTES / ledbat.MIN_BITS_PER_S + protocol.ACK_S < exchange_runner.IDLE_TIMEOUT_S
+    )
 
 
 def test_the_outcome_is_queried_for_longer_than_the_partner_needs_to_notice_a_lost_stream() -> None:
     assert outcomes.QUERY_PAUSE_S < outcomes.MAX_QUERY_PAUSE_S < outcomes.QUERY_TIMEOUT_S
-    assert base.DIAL_S + outcomes.ANSWER_S + averager.IDLE_TIMEOUT_S < outcomes.QUERY_TIMEOUT_S
+    assert base.DIAL_S + outcomes.ANSWER_S + exchange_runner.IDLE_TIMEOUT_S < outcomes.QUERY_TIMEOUT_S
     assert LIFE_S <= outcomes.QUERY_TIMEOUT_S  # as long as other peers consider it alive
 
 
