@@ -247,18 +247,18 @@ class AsAuxiliary(Policy):
 
 
 class Report(NamedTuple):
-    """A member's progress, the lag of its outer momentum, and its `AuxiliaryShare.diverted`."""
+    """A member's progress, the lag of its outer momentum, and 1 - `AuxiliaryShare.diverted`."""
 
     round: int
     stage: Stage
     lag_s: float
-    diverted: float = 0.0
+    served: float = 1.0
 
     @classmethod
     def of(cls, offer: Offer, summary: StateSummary) -> Report:
         """Return the report in an offer, with all values within bounds."""
         lag_s = min(offer.lag_s, MAX_LAG_S) if offer.lag_s > MIN_LAG_S else MIN_LAG_S
-        return cls(summary.round, summary.stage, lag_s, min(offer.diverted, 1.0) if offer.diverted > 0 else 0.0)
+        return cls(summary.round, summary.stage, lag_s, 1 - min(offer.diverted, 1.0) if offer.diverted > 0 else 1.0)
 
 
 def median_report(reports: Sequence[Report]) -> Report:
@@ -292,7 +292,7 @@ class AuxiliaryAdmission(Admission):
         super().__init__(members, replica, table, stats, exchanges, pacer)
         self._observer = observer
         self._reports = FIFOCache[str, _Received](MAX_REPORTS)
-        self._diverted = 0.0
+        self._served = 1.0
         self._period_end_s = runtime.monotonic()
 
     def record_offer(self, partner: str, offer: Offer) -> None:
@@ -315,10 +315,10 @@ class AuxiliaryAdmission(Admission):
         if recent := [each.report for each in current if each.revision == revision]:
             median = median_report(recent[-RECENT_REPORTS:])
             replica.queue.send("report", partial(self._follow_report, median, revision))
-            self._diverted = median.diverted
+            self._served = median.served
         if replica.stage > Stage.TRAINING or not self._members.trainers:
-            self._diverted = 0.0
-        served_per_diverted = 1 / self._diverted - 1 if self._diverted else math.inf
+            self._served = 1.0
+        served_per_diverted = self._served / (1 - self._served) if self._served < 1 else math.inf
         self._stats.check_minimum("overloaded", served_per_diverted, 1.0, OVERLOADED)
 
     def choose_slices(self, partner: str, offer: Offer) -> Sequence[int] | Refusal:

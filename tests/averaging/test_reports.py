@@ -24,4 +24,4 @@ def test_a_minority_cannot_move_the_median_report_beyond_the_others() -> None:
 def test_any_offer_gives_a_report_within_bounds(value: float) -> None:
     report = Report.of(Offer(lag_s=value, diverted=value), StateSummary())
     assert MIN_LAG_S <= report.lag_s < math.inf
-    assert 0 <= report.diverted <= 1
+    assert 0 <= report.served <= 1

@@ -317,17 +317,13 @@ def test_one_that_is_short_of_upload_slows_nobody_down_and_says_so(tmp_path: Pat
         assert not alarms()
         swarm.connect(SERVER, thin_bits_per_s)
         await asyncio.sleep(80)
-        short = await count_slices(swarm, members)
-        print("RES", slices, short)
-        assert short > 0.9 * slices
+        assert await count_slices(swarm, members) > 0.9 * slices
         async with asyncio.timeout(900):  # Few members make few offers, so it takes longer to be sure.
             while not alarms():
                 await asyncio.sleep(5)
-        print("RES", runtime.monotonic())
         swarm.connect(SERVER, 1e9)
         await swarm.until(lambda: alarms() == [True, False])
         await asyncio.sleep(20)
-        print("RES", runtime.monotonic(), share_of_upload(swarm, members, SERVER, runtime.monotonic() - 20))
         assert share_of_upload(swarm, members, SERVER, runtime.monotonic() - 20) > LIMITED_SHARE - 0.15
 
     period_s = max(40, 240 / count)

@@ -54,7 +54,8 @@ class Friend(Script):
 @pytest.mark.slow
 @pytest.mark.parametrize("friends", [2, 3])
 async def test_idling_does_not_slow_the_exchanges_that_it_waits_for(tmp_path: Path, friends: int) -> None:
-    exchange = ExchangeConfig(non_iid=True, max_steps_per_sweep=2)
+    steps_per_sweep = 2
+    exchange = ExchangeConfig(non_iid=True, max_steps_per_sweep=steps_per_sweep)
     swarm = MemorySwarm(tmp_path, peer.Run("throttled", rounds=50, inner_steps=500, exchange=exchange))
     ann, *_ = (Friend(swarm, name) for name in NAMES[:friends])
     await asyncio.sleep(600)
@@ -64,7 +65,7 @@ async def test_idling_does_not_slow_the_exchanges_that_it_waits_for(tmp_path: Pa
     await swarm.stop()
     sweeps = 300 / (500 * STEP_S) * exchange.per_round  # One exchange covers this model.
     assert exchanges == pytest.approx(sweeps, rel=0.1)
-    assert steps == pytest.approx(exchange.max_steps_per_sweep * exchanges, rel=0.1)
+    assert steps == pytest.approx(steps_per_sweep * exchanges, rel=0.1)
 
 
 def make_swarm(folder: Path, is_organized: bool = True) -> MemorySwarm:
