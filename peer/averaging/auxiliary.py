@@ -58,7 +58,7 @@ WORTH_RATIO = 2.0
 """An exchange with an auxiliary peer removes up to this many times as much noise as one with a neighbor."""
 
 MIN_WINDOW, MAX_GROWTH = 1 / 16, 4.0
-"""The smallest `Window`, and the largest factor by which one grows while its slices are exchanged once."""
+"""The smallest `SliceWindow`, and the largest factor by which one grows while its slices are exchanged once."""
 
 MAX_AUXILIARY_OPEN = 256
 """Maximum number of open exchanges of an auxiliary peer, which serves many members at once."""
@@ -95,7 +95,7 @@ class WithAuxiliary(Policy):
 
     has_gradients = False
     is_mutual = False
-    may_hold_all_slices = True  # It gets nearly all of the upload, and the organizer has appointed it. See `Window`.
+    may_hold_all_slices = True  # The organizer has appointed it, and a `SliceWindow` limits it if it is slow.
     is_partner_paced = False
     is_partner_the_mean = True
 
@@ -117,7 +117,7 @@ class WithAuxiliary(Policy):
         return min(1.0, super().lead_ratio(own_weight, partner_weight))
 
 
-class Window:
+class SliceWindow:
     """The number of slices that a member may have in open exchanges with one auxiliary peer.
 
     An auxiliary peer that is short of upload without knowing it accepts every offer, and then keeps the slices waiting
@@ -162,7 +162,7 @@ class AuxiliaryShare:
         self._share = AMPLE_SHARE
         self._uploads: deque[tuple[bool, float]] = deque(maxlen=RECENT_EXCHANGES)  # whether to an auxiliary peer; bytes
         self._neighbor_s: deque[float] = deque(maxlen=TIMED_EXCHANGES)
-        self._windows: dict[str, Window] = {}  # of the auxiliary peers that have served this peer
+        self._windows: dict[str, SliceWindow] = {}  # of the auxiliary peers that have served this peer
 
     def is_due(self, pacer: Pacer) -> bool:
         """Return whether the auxiliary peers have received no more than their share of the recent upload."""
@@ -211,7 +211,7 @@ class AuxiliaryShare:
         target_s = self._target_s(pacer)
         is_late = bool(exchange.slices) and seconds > target_s  # Also an unanswered offer holds slices.
         if (exchange.applied or is_late) and target_s < math.inf:
-            window = self._windows.setdefault(exchange.partner, Window(pacer.slices))
+            window = self._windows.setdefault(exchange.partner, SliceWindow(pacer.slices))
             # An auxiliary peer learns the round from the offers, so a pause lasts no longer than that.
             window.record(len(exchange.slices), seconds, target_s, now_s, self._replica.status.round_s)
         if exchange.applied:
