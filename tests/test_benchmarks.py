@@ -61,6 +61,15 @@ def test_the_simulator_accepts_the_experiments(name: str) -> None:
         assert experiment.run.data.corpus == ("moby-dick",)  # needs no download
 
 
+def test_every_swarm_of_peerloom_has_the_settings_that_were_tuned_for_one_machine() -> None:
+    grid = Grid.load(ROOT / "benchmarks" / "speedup.toml")
+    alone, *_ = grid.chosen([grid.reference])
+    swarms = [each.run for each in grid.experiments if each.algorithm == "peerloom"]
+    assert {(each.inner, each.data, each.outer) for each in swarms} == {
+        (alone.run.inner, alone.run.data, alone.run.outer)
+    }
+
+
 def test_the_recipe_is_compared_at_a_third_of_the_tokens() -> None:
     grid = Grid.load(ROOT / "benchmarks" / "grids" / "recipe.toml")
     tokens = {
