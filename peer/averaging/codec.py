@@ -9,8 +9,9 @@ Three messages, called legs, are sent:
     leg 3, b → a    reply(b, leg 2)
     both sides      Δ = decode(leg 3) ≈ a − b
 
-Both sides decode the same bytes, so they apply the same delta even if the codec is lossy. All computation runs on the
-device of the weights. Only the encoded bytes pass through the host.
+Both sides decode the same bytes, so they apply the same delta even if the codec is lossy. Only with `OneBitCodec` are
+their deltas merely equal in expectation. All computation runs on the device of the weights. Only the encoded bytes pass
+through the host.
 
 The arithmetic uses only functions that NumPy and PyTorch have in common, from a namespace `xp` as in the array API
 standard. On the CPU it runs in NumPy, which has a much lower overhead per call than PyTorch. For small pieces, that
@@ -52,7 +53,11 @@ class Codec(Protocol):
 
     @property
     def captured(self) -> float:
-        """Typical fraction of the squared distance ‖a − b‖² that a delta removes."""
+        """Typical fraction of the squared distance ‖a − b‖² that a delta removes, or a lower bound if that varies."""
+
+    @property
+    def norm_ratio(self) -> float:
+        """Typical ratio of the norm that leg 3 states to the distance ‖a − b‖."""
 
     def leg_bytes(self, shape: Shape) -> tuple[int, int, int]:
         """Return the exact size of each leg in bytes."""
@@ -77,6 +82,7 @@ class Float32Codec:
     """Sends the weights and their difference without compression, using 32 bits per element in each direction."""
 
     captured = 1.0
+    norm_ratio = 1.0
 
     def leg_bytes(self, shape: Shape) -> tuple[int, int, int]:
         """Return the exact size of each leg in bytes."""
@@ -139,6 +145,12 @@ INNER_LEVEL, OUTER_LEVEL = 3, 10
 THRESHOLD = 0.9816
 """Relative levels, and decision threshold, of the optimal 2-bit quantizer for a unit normal (Max, 1960)."""
 
+FOUR_BIT_STEP = 0.335
+"""Step of the optimal uniform 4-bit quantizer for a unit normal (Max, 1960), which keeps 99% of the variance."""
+
+SIGN_NOISE = math.pi / 2 - 1
+"""Variance of the error of an unbiased estimate from the signs of a unit normal."""
+
 
 @dataclass(frozen=True)
 class ModuloCodec:
@@ -158,7 +170,7 @@ class ModuloCodec:
 
     Attributes:
         encode_bits: Bits per element of leg 2, at most 4.
-        reply_bits: Bits per element of leg 3, either 1 or 2.
+        reply_bits: Bits per element of leg 3, either 2 or 4. `OneBitCodec` has 1.
         step: Grid step in units of σ. Differences of up to 2^(encode_bits − 1) steps are decoded without wrapping.
         captured: See `Codec`.
     """
@@ -167,6 +179,11 @@ class ModuloCodec:
     reply_bits: int = 2
     step: float = 0.95
     captured: float = 0.79
+
+    @property
+    def norm_ratio(self) -> float:
+        """See `Codec`. The delta is a projection, so its squared norm is what it removes."""
+        return math.sqrt(self.captured)
 
     def leg_bytes(self, shape: Shape) -> tuple[int, int, int]:
         """Return the exact size of each leg in bytes. Each leg starts with one float32 per piece."""
@@ -204,6 +221,10 @@ class ModuloCodec:
     @np.errstate(all="ignore")
     def reply(self, b: Tensor, encoded: Buffer, seed: bytes) -> bytes:
         """Return the norm of each piece's delta, followed by the codes of its direction."""
+        norms, codes = self._measure_difference(b, encoded, seed).quantize(self.reply_bits)
+        return _write_floats(norms) + _pack(codes, self.reply_bits)
+
+    def _measure_difference(self, b: Tensor, encoded: Buffer, seed: bytes) -> _Difference:
         steps, payload = _split_header(encoded, b.shape[0])
         rotated = _rotate(b, seed)
         xp = _namespace(rotated)
@@ -213,21 +234,8 @@ class ModuloCodec:
         offsets = _unpack(payload, self.encode_bits, rotated.shape, b.device) * ticks
         offsets -= _round_to_low_byte(rotated, steps / ticks)
         offsets = offsets.view(xp.int8)
-        # The stride is odd, so that the sample has both real and imaginary parts.
-        sampled = np.s_[:, :: max(0, offsets.shape[1] // POSTERIOR_SAMPLE - 1) | 1]
-        estimate = _posterior_mean(xp.asarray(offsets[sampled], dtype=xp.float32) / ticks, modulus)  # in grid steps
-        codes = (offsets > 0).view(xp.uint8)
-        if self.reply_bits == 2:
-            # The posterior mean rises with the offset, and falls again where that may have wrapped.
-            distances = abs(offsets).view(xp.uint8)
-            squares = estimate * estimate
-            is_outer = squares > THRESHOLD**2 * _row_mean(squares)
-            low = xp.amin(xp.where(is_outer, distances[sampled], 255), 1, keepdims=True)
-            high = xp.amax(xp.where(is_outer, distances[sampled], 0), 1, keepdims=True)
-            codes = codes + codes + ((distances >= low) & (distances <= high)).view(xp.uint8)
-        levels = _levels(codes[sampled], self.reply_bits)
-        norms = _row_mean(estimate * levels) * xp.sqrt(codes.shape[1] / _row_mean(levels * levels))
-        return _write_floats(_to_host(norms) * steps) + _pack(codes, self.reply_bits)
+        estimate = _posterior_mean(xp.asarray(_sample(offsets), dtype=xp.float32) / ticks, modulus)
+        return _Difference(offsets, estimate, steps)
 
     def norms(self, reply: Buffer, shape: Shape) -> list[float]:
         """Return the L2 norm of each row of the delta, as stated in the header of leg 3.
@@ -244,22 +252,119 @@ class ModuloCodec:
         norms, payload = _split_header(reply, shape[0])
         pieces, size = shape
         levels = _levels(_unpack(payload, self.reply_bits, (pieces, rotated_size(size)), device), self.reply_bits)
-        squares = (levels * levels).sum(1, keepdims=True) if self.reply_bits == 2 else levels.shape[1]
+        squares = (levels * levels).sum(1, keepdims=True) if self.reply_bits > 1 else levels.shape[1]
         levels *= _to_device(norms, device) / squares**0.5
         return _rotate_back(levels, size, seed)
 
 
+@dataclass(frozen=True)
+class OneBitCodec(ModuloCodec):
+    """A `ModuloCodec` for an encoder with upload to spare. It sends 4 bits per element, and its partner replies with 1.
+
+    The partner learns 96% of the squared difference, whereas its reply holds only 61%. It therefore keeps its own
+    *estimate* and applies that, so that the noise of the signs stays out of its weights. The encoder applies the signs,
+    which are scaled to equal the estimate in expectation over the rotation (DRIVE; Vargaftik et al., arXiv:2105.08339).
+    The weighted mean is thus preserved in expectation. A bias remains if a handful of elements hold most of a piece's
+    difference, since the rotation cannot make that normal. Noise and bias shrink with the distance, so peers converge.
+
+    An encoder that moves by the fraction p of the way takes on noise of p² `SIGN_NOISE` times the squared distance.
+    Both deltas are multiplied by 1 / (1 + p² `SIGN_NOISE`), which minimizes the distance that is left. That is nearly 1
+    for a heavy encoder, and 2 / π for one that only copies its partner.
+
+    Attributes:
+        encoder_pull: The fraction p.
+    """
+
+    encode_bits: int = 4
+    reply_bits: int = 1
+    step: float = 0.6
+    captured: float = 0.6
+    encoder_pull: float = 1.0
+
+    @property
+    def norm_ratio(self) -> float:
+        """See `Codec`."""
+        return self._shrinkage * math.sqrt(ESTIMATE_CODEC.captured * (1 + SIGN_NOISE))
+
+    @property
+    def _shrinkage(self) -> float:
+        return 1 / (1 + self.encoder_pull**2 * SIGN_NOISE)
+
+    def reply(self, b: Tensor, encoded: Buffer, seed: bytes) -> bytes:
+        """Return leg 3."""
+        return self.reply_and_estimate(b, encoded, seed)[0]
+
+    @np.errstate(all="ignore")
+    def reply_and_estimate(self, b: Tensor, encoded: Buffer, seed: bytes) -> tuple[bytes, bytes]:
+        """Return leg 3, and the estimate as a reply of `ESTIMATE_CODEC`.
+
+        No row of the estimate is longer than leg 3 states, so a check of that leg covers the deltas of both peers.
+        """
+        bits = ESTIMATE_CODEC.reply_bits
+        norms, codes = self._measure_difference(b, encoded, seed).quantize(bits)
+        norms *= self._shrinkage
+        levels = _levels(_sample(codes), bits)
+        cosines = _to_host(_row_mean(abs(levels)) / _row_mean(levels * levels) ** 0.5)  # between the two directions
+        reply = _write_floats(norms / cosines) + _pack(codes >> bits - 1, 1)
+        return reply, _write_floats(norms) + _pack(codes, bits)
+
+
+ESTIMATE_CODEC = ModuloCodec(encode_bits=4, reply_bits=4, step=OneBitCodec.step, captured=0.96)
+"""The format in which the partner in a `OneBitCodec` keeps its estimate until it is applied. It is never sent."""
+
 CODECS: dict[str, Codec] = {"modulo": ModuloCodec(), "none": Float32Codec()}
 """The values of `ExchangeConfig.codec`."""
 
-ONE_BIT_CODECS = {**CODECS, "modulo": ModuloCodec(encode_bits=4, reply_bits=1, step=0.6, captured=0.6)}
-"""Variants of `CODECS` in which the encoder sends 4 bits per element, and its partner replies with 1 bit.
-
-The partner removes more of the distance per bit that it uploads. They are used if the encoder has upload to spare.
-"""
+ONE_BIT_CODECS = {**CODECS, "modulo": OneBitCodec()}
+"""Variants of `CODECS` with which the encoder's partner removes more of the distance per bit that it uploads."""
 
 ONE_BIT_RATIO = 4
 """Ratio of the partner's download to its upload with `ONE_BIT_CODECS`."""
+
+
+@dataclass(frozen=True)
+class _Difference:
+    """What the encoder's partner knows about the rotated difference a − b after leg 2.
+
+    Attributes:
+        offsets: The difference as int8, in units of 1/256 of the range after which it wraps around.
+        estimate: The posterior mean at the positions of `_sample`, in grid steps.
+        steps: The grid step of each piece.
+    """
+
+    offsets: Array
+    estimate: Array
+    steps: NDArray[np.float32]
+
+    def quantize(self, bits: int) -> tuple[NDArray[np.float32], Array]:
+        """Return the norm of each row that minimizes the squared error, and the codes of its direction."""
+        codes = self._two_bit_codes() if bits == 2 else self._four_bit_codes()
+        levels = _levels(_sample(codes), bits)
+        norms = _row_mean(self.estimate * levels) * _namespace(codes).sqrt(codes.shape[1] / _row_mean(levels * levels))
+        return _to_host(norms) * self.steps, codes
+
+    def _two_bit_codes(self) -> Array:
+        xp = _namespace(self.offsets)
+        signs = (self.offsets > 0).view(xp.uint8)
+        # The posterior mean rises with the offset, and falls again where that may have wrapped.
+        distances = abs(self.offsets).view(xp.uint8)
+        squares = self.estimate * self.estimate
+        is_outer = squares > THRESHOLD**2 * _row_mean(squares)
+        low = xp.amin(xp.where(is_outer, _sample(distances), 255), 1, keepdims=True)
+        high = xp.amax(xp.where(is_outer, _sample(distances), 0), 1, keepdims=True)
+        return signs + signs + ((distances >= low) & (distances <= high)).view(xp.uint8)
+
+    def _four_bit_codes(self) -> Array:
+        xp = _namespace(self.offsets)
+        values = xp.asarray(self.offsets, dtype=xp.float32)
+        values /= FOUR_BIT_STEP * xp.sqrt(_row_mean(_sample(values) ** 2)).clip(min=1)
+        values += 8
+        return xp.asarray(xp.clip(values, 0, 15, out=values), dtype=xp.uint8)
+
+
+def _sample(rows: Array) -> Array:
+    """Return at least `POSTERIOR_SAMPLE` columns. The stride is odd, so they have both real and imaginary parts."""
+    return rows[:, :: max(0, rows.shape[1] // POSTERIOR_SAMPLE - 1) | 1]
 
 
 def _posterior_mean(nearest: Array, modulus: int) -> Array:
@@ -292,11 +397,11 @@ def _round_to_low_byte(rows: Array, steps: NDArray[np.float32]) -> Array:
 
 
 def _levels(codes: Array, bits: int) -> Array:
-    """Map codes to unnormalized float32 values. The high bit is the sign, and a second bit selects the level."""
+    """Map codes to unnormalized float32 values. The high bit is the sign. Only two bits have uneven levels."""
     xp = _namespace(codes)
     codes = codes.view(xp.int8)
-    if bits == 1:
-        return xp.asarray(2 * codes - 1, dtype=xp.float32)
+    if bits != 2:
+        return xp.asarray(2 * codes - (2**bits - 1), dtype=xp.float32)
     return xp.asarray((INNER_LEVEL + (OUTER_LEVEL - INNER_LEVEL) * (codes & 1)) * ((codes & 2) - 1), dtype=xp.float32)
 
 

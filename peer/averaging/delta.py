@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import accumulate
 from typing import ClassVar
@@ -17,7 +17,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from peer.averaging.codec import CODECS, ONE_BIT_CODECS, Buffer, Codec, Shape, ValuesCodec
+from peer.averaging.codec import CODECS, ESTIMATE_CODEC, ONE_BIT_CODECS, Buffer, Codec, OneBitCodec, Shape, ValuesCodec
 from peer.averaging.slices import Piece, partition
 from peer.replica.buffer_roles import is_statistic, norm_of_parameters
 from peer.replica.scratch import Scratch
@@ -65,6 +65,10 @@ class Batch:
         answer = self.codec.encode if leg == 2 else self.codec.reply
         return answer(read(self), previous, seed)
 
+    def select_own_part(self, encoded: Buffer, reply: Buffer) -> tuple[Batch, Buffer]:
+        """Return what the encoder's partner applies, given this batch's legs 2 and 3, and the batch that decodes it."""
+        return self, reply
+
     def gather(self, tensors: Mapping[str, Tensor]) -> Tensor:
         """Return a copy of the pieces, with one piece per row."""
         values = [self.read_piece(at, tensors[each.name]) for at, each in enumerate(self.pieces)]
@@ -96,10 +100,37 @@ class StatisticsBatch(Batch):
 
     has_buffers: ClassVar[bool] = True
 
+    def select_own_part(self, encoded: Buffer, reply: Buffer) -> tuple[Batch, Buffer]:
+        """Return the encoder's values."""
+        return self, bytes(encoded)  # A view would keep the whole leg in memory.
+
     def add_piece_(self, index: int, tensor: Tensor, row: Tensor, factor: float, scratch: Scratch | None) -> None:
         """Move a piece toward the partner's values, by the fraction ``abs(factor)`` of the way."""
         target = self.pieces[index].view(tensor)
         target.lerp_(row.view_as(target), abs(factor))
+
+
+@dataclass(frozen=True)
+class OneBitBatch(Batch):
+    """Pieces for which the encoder's partner applies more than it replies (see `OneBitCodec`).
+
+    Attributes:
+        estimate: The partner's estimate, at four bits per element. It is known once this peer has computed leg 3.
+    """
+
+    codec: OneBitCodec
+    estimate: bytearray = field(default_factory=bytearray)
+
+    def compute_leg(self, leg: int, read: Read, previous: Buffer, seed: bytes) -> bytes:
+        """See `Batch.compute_leg`."""
+        if leg < 3:
+            return super().compute_leg(leg, read, previous, seed)
+        reply, self.estimate[:] = self.codec.reply_and_estimate(read(self), previous, seed)
+        return reply
+
+    def select_own_part(self, encoded: Buffer, reply: Buffer) -> tuple[Batch, Buffer]:
+        """Return the estimate."""
+        return Batch(ESTIMATE_CODEC, self.pieces), self.estimate
 
 
 @dataclass(frozen=True)
@@ -174,8 +205,14 @@ class SlicedModel:
         sketch, encoded, reply = self.layout(range(self.count), is_one_bit=True).leg_bytes
         self.one_bit_bytes = (sketch + reply) / self.count, encoded / self.count
 
-    def layout(self, slices: Sequence[int], is_one_bit: bool = False) -> ExchangeLayout:
-        """Return the layout of an exchange of the given slices, optionally with `ONE_BIT_CODECS`."""
+    def layout(self, slices: Sequence[int], is_one_bit: bool = False, encoder_pull: float = 1.0) -> ExchangeLayout:
+        """Return the layout of one exchange of the given slices.
+
+        Args:
+            slices: The indices of the slices.
+            is_one_bit: Whether to use `ONE_BIT_CODECS`.
+            encoder_pull: See `OneBitCodec`.
+        """
         groups: dict[tuple[bool, int], list[Piece]] = defaultdict(list)
         for index in slices:
             for piece in self._slices[index]:
@@ -186,7 +223,12 @@ class SlicedModel:
             rows = MAX_BATCH // size
             for first in range(0, len(pieces), rows):
                 chosen = pieces[first : first + rows]
-                batches.append(StatisticsBatch(ValuesCodec(), chosen) if are_statistics else Batch(codec, chosen))
+                if are_statistics:
+                    batches.append(StatisticsBatch(ValuesCodec(), chosen))
+                elif isinstance(codec, OneBitCodec):
+                    batches.append(OneBitBatch(replace(codec, encoder_pull=encoder_pull), chosen))
+                else:
+                    batches.append(Batch(codec, chosen))
         return ExchangeLayout(batches)
 
 
@@ -227,7 +269,7 @@ class Delta:
     """The encoded difference between the encoder's and its partner's weights on some slices.
 
     With equal work weights, the encoder subtracts half of the delta and its partner adds half of it. Averaged buffers
-    are interpolated instead (see `StatisticsBatch`).
+    are interpolated instead (see `StatisticsBatch`). With a `OneBitBatch`, the partner's delta is the more precise one.
 
     Args:
         layout: The layout of the exchange.
@@ -237,6 +279,7 @@ class Delta:
 
     Attributes:
         norms: L2 norm of the delta for each of the `Batch.keys`. For a buffer, it is that of the partner's values.
+            Otherwise, it is the one that leg 3 states, which is the same on both sides, and an upper bound for both.
         distances: Estimated L2 distance between the two peers on the exchanged slices, for each parameter.
 
     Raises:
@@ -245,21 +288,22 @@ class Delta:
 
     def __init__(self, layout: ExchangeLayout, reply: Buffer, seed: bytes, received: Buffer | None = None) -> None:
         self.layout = layout
-        self._parts: list[tuple[Batch, Buffer]] = list(layout.split(3, reply))
+        replies: list[tuple[Batch, Buffer]] = list(layout.split(3, reply))
+        self._parts = replies
         if received is not None:
-            for number, (batch, values) in enumerate(layout.split(2, received)):
-                if batch.has_buffers:
-                    self._parts[number] = batch, bytes(values)  # A view would keep the whole leg in memory.
+            legs = zip(layout.split(2, received), replies, strict=True)
+            self._parts = [batch.select_own_part(encoded, part) for (batch, encoded), (_, part) in legs]
         self._seed = seed
         self._sample: DeltaSample | None = None
         self._decoded: dict[int, Tensor] = {}
         self.norms = dict.fromkeys(layout.sizes, 0.0)
         self.distances = dict.fromkeys(layout.parameters, 0.0)
-        for batch, part in self._parts:
-            for key, norm in zip(batch.keys, batch.codec.norms(part, batch.shape), strict=True):
+        for (batch, part), (_, own_part) in zip(replies, self._parts, strict=True):
+            norms = batch.codec.norms(own_part if batch.has_buffers else part, batch.shape)
+            for key, norm in zip(batch.keys, norms, strict=True):
                 self.norms[key] = math.hypot(self.norms[key], norm)
                 if not (batch.is_projected or is_statistic(key)):
-                    self.distances[key] = math.hypot(self.distances[key], norm / math.sqrt(batch.codec.captured))
+                    self.distances[key] = math.hypot(self.distances[key], norm / batch.codec.norm_ratio)
 
     @property
     def numel(self) -> int:

@@ -110,6 +110,7 @@ class DeltaQueue:
             if catch_up:
                 replica.shift_anchor(delta, catch_up)
             replica.count_exchange(arrived_work, exchange.slices, self._slices)
+            replica.record_pull(exchange.pull_to_mean, exchange.sweeps)
             if sample is not None:
                 slope = math.nan
                 # The current gradient serves as g_before only if its step was taken after the exchange ended. An older

@@ -17,6 +17,7 @@ from peer.averaging.protocol import ExchangeProtocol, ExchangeState
 from peer.errors import Refusal
 from peer.membership.work_counter import WorkCounter
 from peer.net.wire.peer_pb2 import Mixing
+from peer.replica.outer_rule import EQUAL_PULL
 from peer.system import runtime
 
 LEAVING = Refusal("stopping", "this peer is leaving the swarm or replacing its state")
@@ -129,6 +130,16 @@ class Exchange:
     def sign(self) -> int:
         """-1 if this peer subtracts the delta, or 1 if it adds the delta."""
         return -1 if self.is_encoder else 1
+
+    @property
+    def responder_pull(self) -> float:
+        """The responder's `pull`."""
+        return self.pull if self.role == "responder" else 1 - self.pull
+
+    @property
+    def pull_to_mean(self) -> float:
+        """See `Conditions.pull`. Only an auxiliary peer stands for the mean, so any other partner counts as equal."""
+        return max(self.pull, EQUAL_PULL) if self.policy.is_partner_the_mean else EQUAL_PULL
 
     @property
     def factor(self) -> float:

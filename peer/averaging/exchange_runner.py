@@ -83,7 +83,7 @@ class ExchangeRunner:
         exchange.pull = partner_pull(own_weight, weight)
         exchange.slices = slices = list(answer.slices)
         exchange.revision = self.replica.status.revision
-        layout = self.model.layout(slices, answer.one_bit)
+        layout = self.model.layout(slices, answer.one_bit, exchange.responder_pull)
         exchange.sweeps = sum(layout.parameters.values()) / max(1, self.model.parameters)
         self.gate_inputs.limit_divergence(exchange, layout, exchange.policy.lead_ratio(own_weight, weight))
         exchange.projections = groups = list(answer.projections)

@@ -23,10 +23,23 @@ from statistics import fmean
 from peer.run.definition import OuterConfig
 
 SWEEPS_PER_LAG = 5.0
-"""The automatic lag, in sweeps.
+EQUAL_PULL = 0.5
+"""The automatic lag in sweeps, and the `Conditions.pull` for which it holds.
 
 With a shorter lag, the momentum would amplify a peer's own noise before exchanges have averaged it out, and would carry
-the weights too far in the direction of each delta.
+the weights too far in the direction of each delta. An auxiliary peer removes that noise almost twice as fast, so the
+lag is divided by the ratio of the pulls. SGD keeps the longer lag, with which its weights settle closer to a minimum.
+"""
+
+PULL_SWEEPS = 2.0
+"""Number of recent sweeps over which `Conditions.pull` is averaged."""
+
+MIN_LAG_MEMORIES, MIN_NORMALIZED_LAG_MEMORIES = 4.0, 1.5
+"""The shortest lag, as a multiple of the 1 / (1 − β) steps that an inner momentum of β remembers.
+
+The outer step amplifies fast oscillations by up to 1 / T per step, and the inner momentum damps them by 1 − β. SGD
+needs a wide margin, or it would diverge at a learning rate that is stable on one peer. An optimizer that normalizes its
+updates only needs the damping to prevail, because its steps do not grow with the oscillation.
 """
 
 LAGS_PER_RUN = 40
@@ -148,6 +161,7 @@ class Conditions:
         divergence: The median divergence from recent partners, or None if it has not been measured.
         step_work: Amount of data in one step, in `Run.unit`.
         tuned_step_work: See `Run.tuned_step_work`.
+        pull: The mean fraction of the way by which an exchange moves this peer toward the swarm's mean.
     """
 
     speeds: SwarmSpeeds
@@ -160,6 +174,7 @@ class Conditions:
     divergence: float | None = None
     step_work: float = 1.0
     tuned_step_work: float = math.inf
+    pull: float = EQUAL_PULL
 
     @property
     def is_alone(self) -> bool:
@@ -242,10 +257,13 @@ def _gain_range(config: OuterConfig, speeds: SwarmSpeeds, lags_per_run: float) -
 def _lag_steps(config: OuterConfig, conditions: Conditions) -> float:
     if config.lag_rounds != "auto":
         return max(1.0, config.lag_rounds * conditions.round_steps)
-    wanted = _idle_lag_steps(conditions) if conditions.is_alone else SWEEPS_PER_LAG * conditions.sweep_steps
-    # The outer step amplifies fast oscillations, and an inner momentum of β damps them by only 1 − β. With less
-    # than 4 / (1 − β) steps, SGD would diverge at a learning rate that is stable on one peer.
-    shortest = max(MIN_LAG_STEPS, 4 / (1 - conditions.inner_momentum))
+    sweeps = SWEEPS_PER_LAG
+    memories = MIN_LAG_MEMORIES
+    if conditions.is_normalized:
+        sweeps *= EQUAL_PULL / conditions.pull
+        memories = MIN_NORMALIZED_LAG_MEMORIES
+    wanted = _idle_lag_steps(conditions) if conditions.is_alone else sweeps * conditions.sweep_steps
+    shortest = max(MIN_LAG_STEPS, memories / (1 - conditions.inner_momentum))
     return max(1.0, wanted, shortest / conditions.speeds.slowdown)
 
 

@@ -28,7 +28,9 @@ from peer.replica.conclusion import Conclusion
 from peer.replica.fingerprinting import project_parameters
 from peer.replica.inner_state import OPTIMIZER_KEY, InnerState
 from peer.replica.outer_rule import (
+    EQUAL_PULL,
     OUTER_STEPS_PER_LAG,
+    PULL_SWEEPS,
     Conditions,
     OuterSettings,
     adapt,
@@ -127,6 +129,7 @@ class Replica:
         conclusion: The fingerprint and the result of the final averaging.
         sweep_s: Time in which this peer exchanges the whole model once, in seconds, or infinity.
         useful_sweep_s: The time below which faster sweeps gain almost nothing, at most a round, or 0 if it is unknown.
+        pull: See `Conditions.pull`.
         swarm: The speeds of the other peers, and the forecast.
         outer: The gain, lag and learning rate multiplier that are currently in effect.
         throttle: Spaces out the steps if the run sets ``max_steps_per_sweep``.
@@ -174,6 +177,7 @@ class Replica:
         self.useful_sweep_s = 0.0
         self.throttle = StepThrottle(run.round_seconds)
         self._divergence: float | None = None
+        self.pull = EQUAL_PULL
         self.outer = OuterSettings()
         self._steps_since_outer = 0
         self._has_just_caught_up = False
@@ -346,6 +350,7 @@ class Replica:
             inner_momentum=momentum_of(self.optimizer),
             is_normalized=normalizes_updates(self.optimizer),
             divergence=self._divergence,
+            pull=self.pull,
             step_work=clock.mean_step_work,
             tuned_step_work=self.run.tuned_step_work,
         )
@@ -433,6 +438,10 @@ class Replica:
         """Update the measurements of the exchanges, on which the outer settings depend. See `Conditions`."""
         self.sweep_s = sweep_s
         self._divergence = divergence
+
+    def record_pull(self, pull: float, sweeps: float) -> None:
+        """Update `Conditions.pull` with an exchange that has covered the fraction `sweeps` of the model."""
+        self.pull += (pull - self.pull) * sweeps / PULL_SWEEPS
 
     def end_round(self) -> RoundStats:
         """Finish the round and begin the next one."""

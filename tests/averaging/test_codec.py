@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from peer.averaging.codec import CODECS, ONE_BIT_CODECS, rotated_size
+from peer.averaging.codec import CODECS, ESTIMATE_CODEC, ONE_BIT_CODECS, OneBitCodec, rotated_size
 from peer.averaging.delta import SlicedModel
 from peer.averaging.protocol import ExchangeState
 from peer.averaging.slices import MAX_PIECE
@@ -51,12 +51,12 @@ DIFFERENCES: dict[str, Callable[[int], Tensor]] = {
 }
 
 
-def remaining(difference: Tensor, seed: int, one_bit: bool = False) -> float:
+def remaining(difference: Tensor, seed: int) -> float:
     """Return the fraction of the squared distance that is left after one exchange."""
     b = {"w": normal(*difference.shape, seed=seed + 5000)}
     a = {"w": b["w"] + difference}
     before = squared_distance(a, b)
-    Pair(a, b, seed=seed, is_swapped=one_bit, one_bit=one_bit).run().apply()
+    Pair(a, b, seed=seed).run().apply()
     return squared_distance(a, b) / before
 
 
@@ -67,13 +67,86 @@ def test_an_exchange_removes_most_of_any_difference(kind: str) -> None:
     assert fmean(fractions) == pytest.approx(1 - MODULO.captured, abs=0.1)
 
 
+def exchange_with_server(difference: Tensor, seed: int, server_pull: float) -> tuple[Tensor, Tensor]:
+    """Return the deltas of a member and of a server whose weights exceed the member's by `difference`."""
+    member = {"w": normal(*difference.shape, seed=seed + 5000)}
+    server = {"w": member["w"] + difference}
+    own, served = Pair(member, server, seed=seed, is_swapped=True, one_bit=True, encoder_pull=server_pull).run().deltas
+    return dense(own, member)["w"], dense(served, member)["w"]
+
+
+def left_with_server(difference: Tensor, seed: int, server_pull: float) -> float:
+    """Return the fraction of the squared distance that is left after one such exchange."""
+    own, served = exchange_with_server(difference, seed, server_pull)
+    return float((difference - (1 - server_pull) * own - server_pull * served).norm() / difference.norm()) ** 2
+
+
+@pytest.mark.parametrize("kind", DIFFERENCES)
+def test_a_member_removes_far_more_than_its_one_bit_reply_holds(kind: str) -> None:
+    """The signs of a normal difference would leave 1 − 2 / π of its square, which is 0.36."""
+    assert fmean(left_with_server(DIFFERENCES[kind](seed), seed, 1 / 17) for seed in range(20)) < 0.08
+
+
 @pytest.mark.parametrize("kind", DIFFERENCES)
 def test_a_one_bit_reply_removes_nearly_as_much_as_signs_can(kind: str) -> None:
-    """The signs of a normal difference hold 2 / π of its square. A rotated outlier is flatter, and loses less."""
-    removed = 1 - fmean(remaining(DIFFERENCES[kind](seed), seed, one_bit=True) for seed in range(20))
+    """A server that only copies its partner has nothing but the signs, which hold 2 / π of a normal's square."""
+    removed = 1 - fmean(left_with_server(DIFFERENCES[kind](seed), seed, 1.0) for seed in range(20))
     assert removed > 0.8 * 2 / math.pi
     if kind == "normal":
         assert removed == pytest.approx(ONE_BIT_CODECS["modulo"].captured, abs=0.03)
+
+
+def test_the_heavier_a_server_is_the_less_distance_is_left() -> None:
+    difference = DIFFERENCES["normal"](0)
+    left = [fmean(left_with_server(difference, seed, pull) for seed in range(5)) for pull in (1, 0.8, 0.5, 0.2, 0)]
+    assert left == sorted(left, reverse=True)
+
+
+@pytest.mark.parametrize("server_pull", [0.1, 0.9])
+@pytest.mark.parametrize("kind", ["normal", "rows of very different size", "one outlier", "constant"])
+def test_a_server_preserves_the_weighted_mean_in_expectation(kind: str, server_pull: float) -> None:
+    """The weighted mean moves in proportion to the difference of the two deltas, which must average out like noise."""
+    difference = DIFFERENCES[kind](0)[:16]
+    count = 100
+    pairs = [exchange_with_server(difference, seed, server_pull) for seed in range(count)]
+    errors = torch.stack([(served - own).flatten() for own, served in pairs]) / difference.norm()
+    assert abs(float(errors.mean(0) @ difference.flatten() / difference.norm())) < 0.02
+    assert errors.mean(0).square().sum() < 2 * errors.square().sum(1).mean() / count
+
+
+@pytest.mark.parametrize("server_pull", [1 / 17, 0.5, 1.0])
+def test_a_member_and_a_server_measure_the_same_true_distance(server_pull: float) -> None:
+    a, b = ({"w": normal(256, 96, seed=seed), "norm.running_var": normal(9, seed=seed).exp()} for seed in (1, 2))
+    own, served = Pair(a, b, is_swapped=True, one_bit=True, encoder_pull=server_pull).run().deltas
+    assert own.norm == served.norm == pytest.approx(float(dense(served, a)["w"].norm()), rel=1e-4)
+    assert own.distance == served.distance == pytest.approx(float((a["w"] - b["w"]).norm()), rel=0.03)
+    assert torch.equal(dense(own, a)["norm.running_var"], b["norm.running_var"])
+
+
+@pytest.mark.parametrize("size", [5, 300, 9000])
+def test_no_residues_make_a_member_apply_more_than_its_reply_states(size: int) -> None:
+    """In a long piece, only the values at every third position are used to compute the norm."""
+    codec = OneBitCodec(encoder_pull=0.0)
+    residues = [1 if at % 3 == 0 else 7 * (at % 2) for at in range(8 * math.ceil(rotated_size(size) / 8))]
+    encoded = struct.pack("<f", 1.0) + bytes(map(lambda low, high: low + 16 * high, residues[::2], residues[1::2]))
+    reply, estimate = codec.reply_and_estimate(torch.zeros(1, size), encoded, bytes(16))
+    applied = ESTIMATE_CODEC.decode(estimate, (1, size), bytes(16), torch.device("cpu"))
+    assert applied.norm() <= 1.00001 * codec.norms(reply, (1, size))[0]
+
+
+@pytest.mark.parametrize(("server_weight", "max_sweeps"), [(1e-3, 22), (1.0, 15), (4.0, 15)])
+def test_members_and_a_server_end_on_one_model(server_weight: float, max_sweeps: int) -> None:
+    def draw(seed: int) -> Tensors:
+        return {"w": normal(*SHAPE, seed=seed), "pair": normal(2, seed=seed), "bias": normal(5, seed=seed)}
+
+    server, *members = map(draw, range(2 if server_weight < 1 else 4))
+    pull = partner_pull(server_weight, 1.0)
+    for seed, member in enumerate(max_sweeps * members):
+        own, served = Pair(member, server, seed=seed, is_swapped=True, one_bit=True, encoder_pull=pull).run().deltas
+        own.add_(1 - pull, member)
+        served.add_(-pull, server)
+    for member in members:
+        torch.testing.assert_close(member, server, rtol=0, atol=5e-4)
 
 
 @pytest.mark.parametrize("shape", [(), (1,), (2,), (3,), (5, 1), (16,), (17,), (40,)], ids=str)
@@ -95,11 +168,11 @@ def test_a_stale_sketch_does_not_increase_the_expected_distance(growth: float) -
     assert fmean(fractions) <= 1.001
 
 
-@pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.parametrize(("codec", "one_bit"), [*((each, False) for each in CODECS), ("modulo", True)])
 @pytest.mark.parametrize("scale", [0.0, 1e-30, 1.0, 1e20])
-def test_equal_weights_give_a_delta_of_exactly_zero(codec: str, scale: float) -> None:
+def test_equal_weights_give_a_delta_of_exactly_zero(codec: str, one_bit: bool, scale: float) -> None:
     weights = {f"w{seed}": scale * normal(100, seed=seed) for seed in range(1000)} | {"scalar": scale * normal()}
-    delta, _ = Pair(weights, weights, codec).run().deltas
+    delta, _ = Pair(weights, weights, codec, is_swapped=one_bit, one_bit=one_bit).run().deltas
     assert delta.norm == 0
     assert not any(each.any() for each in dense(delta, weights).values())
 
@@ -236,19 +309,20 @@ class LargestTensor(TorchDispatchMode):
         return result
 
 
-def test_an_exchange_holds_no_dense_copy_of_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("one_bit", [False, True])
+def test_an_exchange_holds_no_dense_copy_of_the_model(monkeypatch: pytest.MonkeyPatch, one_bit: bool) -> None:
     monkeypatch.setattr("peer.averaging.slices.MAX_PIECE", 2**12)
     monkeypatch.setattr("peer.averaging.delta.MAX_BATCH", 2**13)
     a, b = ({"w": normal(512, 512, seed=seed)} for seed in (1, 2))
     with LargestTensor(a, b) as largest:
-        pair = Pair(a, b).run()
+        pair = Pair(a, b, is_swapped=one_bit, one_bit=one_bit).run()
         pair.apply()
     assert 0 < largest.size_bytes <= a["w"].nbytes / 16
     assert sum(pair.layout.leg_bytes) < a["w"].nbytes / 6
     assert not any(isinstance(each, Tensor) for each in vars(pair.deltas[0]).values())
     tracemalloc.start()  # It sees the arrays of NumPy and the messages, which are not tensors.
     try:
-        Pair(a, b).run().apply()
+        Pair(a, b, is_swapped=one_bit, one_bit=one_bit).run().apply()
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

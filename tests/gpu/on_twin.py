@@ -47,6 +47,7 @@ from tests.support.memory_swarm import MemorySwarm, real_time_run
 from tests.support.second_device import twin
 from tests.support.second_device.machines import MACHINES
 from tests.support.second_device.twin import CARD, COUNTS, leave_free
+from tests.support.tensors import Pair
 
 GPU: Any = twin
 SEED = bytes(16)
@@ -165,6 +166,20 @@ def test_the_codec_runs_on_the_device_and_a_delta_does_not_block_the_host(codec:
     assert_equal(flat(behind.state.anchor), anchor)
     behind.train()
     assert not COUNTS["race"]
+
+
+def test_a_member_computes_and_applies_its_estimate_on_the_device() -> None:
+    member, server = (trainer("adamw", dtype="fp32").train(steps) for steps in (2, 4))
+    before = flat(member.state.weights)
+    own, served = ({name: each.detach() for name, each in peer.state.weights.items()} for peer in (member, server))
+    delta, _ = Pair(own, served, is_swapped=True, one_bit=True, encoder_pull=0.0).run().deltas
+    COUNTS["sync"].clear()
+    COUNTS["down"].clear()
+    with member.replica.lock.for_update():
+        member.replica.add_delta(delta, 1.0)
+    assert not COUNTS["sync"] and not COUNTS["down"], COUNTS["sync"]
+    target = flat(server.state.weights)
+    assert (flat(member.state.weights) - target).norm() < 0.3 * (before - target).norm()
 
 
 def open_swarm(home: Path) -> Swarm:

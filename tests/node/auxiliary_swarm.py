@@ -56,6 +56,7 @@ class AuxiliarySwarm(MemorySwarm):
 
     Attributes:
         initial: The value of the initial weights. At the optimum, the peers only add noise.
+        inner: Creates the members' inner optimizer.
         gradients: Functions that replace the gradients of some peers.
     """
 
@@ -65,6 +66,7 @@ class AuxiliarySwarm(MemorySwarm):
         self.hub = MemoryHub(counts_headers=False)
         self.gradients: dict[str, Callable[[Tensor], Tensor]] = {}
         self.initial = 1.0
+        self.inner: Callable[..., torch.optim.Optimizer] = torch.optim.SGD
         self.upload = SWEEP_BITS / sweep_s
         self._latency_s = latency_s
         self._networks: dict[str, MemoryNetwork] = {}
@@ -113,7 +115,7 @@ class AuxiliarySwarm(MemorySwarm):
         if frozen:
             model["base"] = nn.Parameter(torch.arange(1.0, 9.0), requires_grad=False)
         weights = model["w"]
-        optimizer = peer.Optimizer(swarm, model, torch.optim.SGD([weights], lr=LR), share_frozen=False)
+        optimizer = peer.Optimizer(swarm, model, self.inner([weights], lr=LR), share_frozen=False)
         generator = torch.Generator().manual_seed(runtime.rng().getrandbits(63))
         while not optimizer.finished:
             runtime.sleep(STEP_S)

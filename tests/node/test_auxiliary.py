@@ -73,6 +73,25 @@ def test_it_brings_peers_with_thin_uplinks_closer_together(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
+def test_the_lag_is_shorter_only_while_members_exchange_with_it(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        swarm.inner = partial(torch.optim.Adam, betas=(0.0, 0.99))
+        members = swarm.start_members(5)
+        swarm.start_server()
+
+        async def sweeps_per_lag_after(seconds: float) -> float:
+            await asyncio.sleep(seconds)
+            replicas = [swarm.node(name).replica for name in members]
+            return fmean(each.outer.lag_steps * each.status.step_s / each.sweep_s for each in replicas)
+
+        assert 2.5 < await sweeps_per_lag_after(70) < 3.6
+        swarm.hub.partition([SERVER])
+        assert await sweeps_per_lag_after(100) == pytest.approx(5, rel=0.1)
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.slow
 def test_the_swarm_learns_as_fast_with_it_as_without(tmp_path: Path) -> None:
     async def progress(swarm: AuxiliarySwarm, has_server: bool) -> float:
         members = swarm.start_members(4)

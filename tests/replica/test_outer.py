@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from functools import partial
+from typing import Any
 
 import pytest
 import torch
@@ -16,6 +18,7 @@ from peer.lm.optim.config import InnerConfig
 from peer.replica.outer_rule import (
     MAX_DIVERGENCE,
     MAX_SPEED_RATIO,
+    OUTER_STEPS_PER_LAG,
     Conditions,
     OuterSettings,
     PeerSpeed,
@@ -189,6 +192,35 @@ def test_every_step_moves_the_mean_equally_far_with_one_gain_and_one_lag(speeds:
     lags_s = [each.lag_steps / speed for speed, each in everyone]
     for values in (moves, lags_s, [each.gain for _, each in everyone], [each.decay_scale for _, each in everyone]):
         assert min(values) == pytest.approx(max(values))
+
+
+def swing_after_training(optimizer_class: Any, lag_steps: float, gain: float, **options: Any) -> float:
+    """Return the largest weight after minimizing a quadratic with curvatures up to 1. All weights start at 1."""
+    curvatures = torch.linspace(0.05, 1, 200)
+    state = state_of({"w": torch.ones(200)})
+    weight = state.weights["w"]
+    optimizer = optimizer_class([weight], **options)
+    interval = math.ceil(lag_steps / OUTER_STEPS_PER_LAG)
+    for step in range(1, 601):
+        weight.grad = curvatures * weight
+        optimizer.step()
+        if step % interval == 0:
+            outer_step(state, gain, interval / lag_steps)
+    return float(weight.abs().max())
+
+
+def test_the_shortest_lag_keeps_sgd_stable_and_is_shorter_only_for_an_optimizer_that_normalizes() -> None:
+    conditions = replace(equal_peers(32, sweep_steps=0.1), inner_momentum=0.9)
+    lag_steps = adapt(AUTO, START, conditions).lag_steps
+    short_steps = adapt(AUTO, START, replace(conditions, is_normalized=True)).lag_steps
+    sgd = partial(swing_after_training, torch.optim.SGD, gain=8, lr=3.0, momentum=0.9)
+    assert sgd(lag_steps) < 0.1 and sgd(short_steps) > 1
+    assert swing_after_training(torch.optim.Adam, short_steps, gain=8, lr=0.01) < 0.05
+
+
+@given(CONDITIONS, st.floats(0.5, 1))
+def test_the_pull_of_an_auxiliary_peer_does_not_change_the_settings_of_sgd(conditions: Conditions, pull: float) -> None:
+    assert adapt(AUTO, START, replace(conditions, pull=pull)) == adapt(AUTO, START, conditions)
 
 
 @pytest.mark.parametrize("peers", [2, 8, 32, 400])

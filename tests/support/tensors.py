@@ -49,11 +49,12 @@ class Pair:
         check_delta: Callable[[Delta], Refusal | None] = lambda delta: None,
         is_swapped: bool = False,
         one_bit: bool = False,
+        encoder_pull: float = 1.0,
     ) -> None:
         self.a = a
         self.b = b
         model = SlicedModel(shapes_of(a), codec)
-        self.layout = model.layout(range(model.count) if slices is None else slices, one_bit)
+        self.layout = model.layout(range(model.count) if slices is None else slices, one_bit, encoder_pull)
         self.initiator = ExchangeProtocol(True, self.layout, seed.to_bytes(16), check_delta, is_swapped)
         self.responder = ExchangeProtocol(False, self.layout, seed.to_bytes(16), check_delta, is_swapped)
 
