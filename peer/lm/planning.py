@@ -14,9 +14,18 @@ from peer.errors import ConfigError
 from peer.lm.machines import DAY_S, MachineGroup, online_share
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
+from peer.replica.auxiliary import auxiliary_weight
 from peer.replica.state import shapes_of
 from peer.run.access import MAX_AUXILIARIES
-from peer.run.forecast import Forecast, Machine, estimate_speedup, run_seconds, with_auxiliary, with_downloads
+from peer.run.forecast import (
+    Forecast,
+    Machine,
+    estimate_speedup,
+    run_seconds,
+    total_weight,
+    with_auxiliary,
+    with_downloads,
+)
 from peer.system.units import counted, rate, size
 
 MIN_AUXILIARY_GAIN = 1.05
@@ -133,7 +142,8 @@ def plan_run(run: Manifest, groups: Sequence[MachineGroup], in_shifts: bool = Fa
     sweeps = [share * seconds / each.sweep_s for each, share in zip(machines, shares, strict=True)]
     forecast = Forecast.of(machines, max_s, max_tokens)
     min_sweep_s = 2 * round_s / run.exchange.per_round
-    speedup = estimate_speedup(with_auxiliary(machines, min_sweep_s), seconds)
+    weight = auxiliary_weight(total_weight(machines), 1.0)
+    speedup = estimate_speedup(with_auxiliary(machines, weight, seconds, min_sweep_s), seconds)
     sweep_bits = 8 * model.slice_bytes * model.count
     thin_bits_per_s = sum(each.count * sweep_bits / each.sweep_s for each in machines if each.sweep_s > min_sweep_s)
     auxiliary = AuxiliaryPlan(

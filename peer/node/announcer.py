@@ -134,7 +134,7 @@ class Announcer:
             data_wait_s=info.data_wait_s,
             bad_rows=info.bad_rows,
             relayed_bytes=members.network.relayed_bytes,
-            **(asdict(forecast) if (forecast := replica.swarm.forecast(replica.sweep_s)) else {}),
+            **(asdict(forecast) if (forecast := replica.swarm.forecast(replica.sweep_s, replica.pull)) else {}),
             **asdict(stats),
             **asdict(averager.counts),
         )

@@ -14,7 +14,7 @@ from peer.progress.token_count import bound_speeds
 from peer.replica.outer_rule import MAX_SPEED_RATIO, PeerSpeed, SwarmSpeeds
 from peer.replica.round_clock import RoundClock
 from peer.run.definition import Run
-from peer.run.forecast import Forecast, Machine, run_seconds, useful_sweep_s
+from peer.run.forecast import Forecast, Machine, run_seconds, useful_sweep_s, with_pull
 from peer.run.time_left import ProgressRate
 
 
@@ -69,15 +69,17 @@ class SwarmEstimate:
         self.slowest_step_s = max(steps_s, default=0.0)
         clock.record_others_rate(self._find_typical_rate(sample, peers, own.generation))
 
-    def forecast(self, sweep_s: float) -> Forecast | None:
+    def forecast(self, sweep_s: float, pull: float) -> Forecast | None:
         """Return what the swarm would be worth over the whole run, or None until others have reported their speed.
 
-        There is no forecast for peers with different data, because none of them could train the model alone.
+        There is no forecast for peers with different data, because none of them could train the model alone. The
+        others are assumed to have this peer's `pull` (see `peer.replica.outer_rule.Conditions`).
         """
         clock = self._clock
         if self._run.exchange.non_iid or not (self._others and clock.work_per_s and sweep_s < math.inf):
             return None
         machines = [Machine(clock.work_per_s, sweep_s, step_s=clock.step_s), *self._others]
+        machines = [with_pull(each, pull) for each in machines]
         return Forecast.of(machines, clock.max_steps * clock.step_s, clock.budget or math.inf)
 
     def find_useful_sweep_s(self, sweep_s: float) -> float:

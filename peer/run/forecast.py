@@ -4,9 +4,13 @@ The *speed-up* is the time that the swarm's fastest machine would need on its ow
 divided by the duration of the run. It depends on the peers' speeds v, relative to the fastest, and on the number of
 *sweeps* that each peer completes during the run, where a sweep is one exchange of the whole model:
 
-    speed-up = Σ v / (1 + c (W − 1) / sweeps^p)        W = Σ √v
+    speed-up = Σ v / (1 + c (W − 1)^¾ / √S)        W = Σ √v,  S = sweeps² / (sweeps + 16)
 
-The constants are fitted to simulations of small models. See "The forecast" in docs/results.md for the errors.
+To use all of its work, a swarm has to take steps that grow with the power ¾ of its size (`peer.replica.outer_rule`).
+Between exchanges, the peers drift apart like a random walk, so the steps that it can afford grow with √sweeps. The
+ratio of the two is what the swarm loses. S discounts the sweeps that work needs to reach all peers in the first place.
+
+The constants are fitted to runs of small models. See "The forecast" in docs/results.md for the errors.
 """
 
 from __future__ import annotations
@@ -15,21 +19,23 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import astuple, dataclass, replace
 
-MIXING_COST = 9.5
-SWEEPS_EXPONENT = 0.75
-"""The constants c and p."""
+MIXING_COST = 4.25
+"""The factor c."""
 
-DELAY_STEPS = 2.0
+SPREADING_SWEEPS = 16.0
+"""A run with this many sweeps profits from only half of them."""
+
+DELAY_STEPS = 0.5
 """Number of a peer's steps that are added to the duration of its sweeps, because a delta waits for the next step."""
 
-AUXILIARY_GAIN = 2.5
-"""Factor by which an auxiliary peer multiplies the effect of the sweeps of a peer whose upload is the limit."""
+AUXILIARY_SWEEPS = 2.3
+"""Factor by which an auxiliary peer multiplies the sweeps that an upload pays for. Most cost 1 bit instead of 2.5."""
 
 DOWNLOAD_SWEEPS = 6.0
 """Size of the state that a returning peer downloads, in sweeps: 15.5 instead of 2.55 bits per weight."""
 
-TOLERATED_LOSS = 0.05
-"""Fraction of its work that a peer gives up to save traffic. Twice the upload would then gain about 2%."""
+TOLERATED_LOSS = 1 / 8
+"""The loss that a peer accepts to save traffic, relative to its useful work. Twice the upload would then gain 3%."""
 
 FIBER_RATIO = 8.0
 """A member with this many times a peer's upload serves it about as well as an auxiliary peer does."""
@@ -93,13 +99,26 @@ class Forecast:
         )
 
 
-def with_auxiliary(machines: Sequence[Machine], min_sweep_s: float = 0.0) -> list[Machine]:
-    """Return the machines as they mix with an auxiliary peer.
+def with_pull(machine: Machine, pull: float) -> Machine:
+    """Return a machine that mixes as well with equal partners as the given one does with a mean pull of `pull`.
+
+    A stronger pull shortens the life of a peer's noise, and brings in less of the partner's. With the pull of 0.92 in a
+    large swarm, noise lasts for 0.6 sweeps instead of 2.0. The square of the pull approximates that.
+    """
+    return replace(machine, sweep_s=machine.sweep_s / max(1.0, 2 * pull) ** 2)
+
+
+def with_auxiliary(machines: Sequence[Machine], weight: float, run_s: float, min_sweep_s: float = 0.0) -> list[Machine]:
+    """Return the machines as they mix with an auxiliary peer, which first has to download the model from them.
 
     Args:
         machines: The machines without it.
+        weight: Its work weight, in the units of `total_weight`.
+        run_s: The duration of the run.
         min_sweep_s: The duration of a sweep at which a peer's upload stops being the limit.
     """
+    fastest = max(each.speed for each in machines)
+    absence = min(1.0, DOWNLOAD_SWEEPS * min(each.sweep_s for each in machines) / run_s)
 
     def upload(group: Iterable[Machine]) -> float:
         return sum(each.count / each.sweep_s for each in group)
@@ -107,8 +126,11 @@ def with_auxiliary(machines: Sequence[Machine], min_sweep_s: float = 0.0) -> lis
     def speed_up(machine: Machine) -> Machine:
         fiber = upload(each for each in machines if FIBER_RATIO * each.sweep_s <= machine.sweep_s)
         thin = upload(each for each in machines if FIBER_RATIO * each.sweep_s > machine.sweep_s)
-        gain = 1 + (AUXILIARY_GAIN - 1) * max(0.0, 1 - fiber / thin)
-        return replace(machine, sweep_s=max(machine.sweep_s / gain, min(machine.sweep_s, min_sweep_s)))
+        share = (1 - absence) * max(0.0, 1 - fiber / thin)  # of the run, during which the auxiliary peer helps
+        pull = weight / (weight + math.sqrt(machine.speed / fastest))
+        served_s = with_pull(machine, pull).sweep_s / AUXILIARY_SWEEPS
+        sweep_s = share * served_s + (1 - share) * machine.sweep_s
+        return replace(machine, sweep_s=max(sweep_s, min(machine.sweep_s, min_sweep_s)))
 
     return list(map(speed_up, machines))
 
@@ -126,22 +148,25 @@ def run_seconds(machines: Sequence[Machine], max_s: float, max_work: float = mat
 def estimate_speedup(machines: Sequence[Machine], run_s: float) -> float:
     """Return the estimated speed-up, which is below 1 if the peers exchange too rarely to help each other."""
     fastest = max(each.speed for each in machines)
-    total_weight = _total_weight(machines)
+    cost = _mixing_cost(total_weight(machines) - 1)
 
     def efficiency(machine: Machine) -> float:
         sweeps = run_s / (machine.sweep_s + DELAY_STEPS * machine.step_s)
-        return float(1 / (1 + MIXING_COST * (total_weight - 1) / sweeps**SWEEPS_EXPONENT))
+        return 1 / (1 + cost * math.sqrt(sweeps + SPREADING_SWEEPS) / sweeps)
 
     return sum(each.count * each.speed / fastest * efficiency(each) for each in machines)
 
 
 def useful_sweep_s(machines: Sequence[Machine], run_s: float) -> float:
     """Return the duration of a sweep at which a peer loses only `TOLERATED_LOSS` of its work to slow mixing."""
-    sweeps = (MIXING_COST * max(1.0, _total_weight(machines) - 1) / TOLERATED_LOSS) ** (1 / SWEEPS_EXPONENT)
-    return float(run_s / sweeps)
+    return run_s / (_mixing_cost(max(1.0, total_weight(machines) - 1)) / TOLERATED_LOSS) ** 2
 
 
-def _total_weight(machines: Sequence[Machine]) -> float:
+def _mixing_cost(others_weight: float) -> float:
+    return MIXING_COST * math.pow(others_weight, 0.75)
+
+
+def total_weight(machines: Sequence[Machine]) -> float:
     """Return W in units of the fastest machine that is online. Slower ones stand in while a faster one is away."""
     unit, missing = 0.0, 1.0
     for machine in sorted(machines, key=lambda each: -each.speed):

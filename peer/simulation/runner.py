@@ -27,7 +27,8 @@ from peer.lm.data.source import find_files
 from peer.lm.data.token_files import Corpus
 from peer.lm.models import causal_lm
 from peer.lm.training.evaluation import HeldOutComparison, mean_loss
-from peer.run.forecast import Machine, estimate_speedup, with_auxiliary, with_downloads
+from peer.replica.auxiliary import auxiliary_weight
+from peer.run.forecast import Machine, estimate_speedup, total_weight, with_auxiliary, with_downloads
 from peer.simulation import network_model, results
 from peer.simulation.config import Experiment, Grid, folder_name
 from peer.simulation.network_model import OnlineTimes
@@ -197,7 +198,9 @@ def forecast(experiment: Experiment, seconds: float) -> float | None:
         )
         arrivals = sum(each.present and each.peer == peer for each in presence.between(0.0, seconds))
         machines.append(with_downloads(machine, share * seconds / arrivals) if arrivals and share else machine)
-    return estimate_speedup(with_auxiliary(machines) if links.auxiliaries else machines, seconds)
+    if links.auxiliaries:
+        machines = with_auxiliary(machines, auxiliary_weight(total_weight(machines), 1.0), seconds)
+    return estimate_speedup(machines, seconds)
 
 
 def check(experiment: Experiment) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -14,7 +16,9 @@ from peer.errors import ConfigError
 from peer.lm import planning
 from peer.lm.machines import parse_group
 from peer.lm.manifest import Manifest
-from peer.run.forecast import Forecast, Machine, estimate_speedup
+from peer.run.forecast import Forecast, Machine, estimate_speedup, with_auxiliary
+from peer.simulation import runner
+from peer.simulation.config import Grid
 from peer.system.units import size
 
 MACHINES = st.lists(st.builds(Machine, st.floats(1e-3, 1e6), st.floats(1e-3, 1e6), st.integers(1, 400)), min_size=1)
@@ -122,3 +126,23 @@ def test_shifts_need_an_auxiliary_peer_unless_a_member_stays(others: list[str], 
 def test_a_server_has_traffic_only_while_its_members_train() -> None:
     auxiliary = plan_run(RUN, ["30xrtx4070@5Mbit:4h"]).auxiliary
     assert size(round((1 + 4) * auxiliary.received_bits_per_s / 8 * 4 * 3600)) in str(auxiliary)
+
+
+@pytest.mark.parametrize("name", ["speedup", "grids/nodes"])
+def test_the_forecast_is_within_a_fifth_of_the_recorded_swarms(name: str) -> None:
+    folder = Path(__file__).parents[2] / "benchmarks"
+    recorded = json.loads((folder / "results" / f"{Path(name).name}.json").read_text())["result"]["runs"]
+    experiments = {each.label: each for each in Grid.load(folder / f"{name}.toml").experiments}
+    swarms = [row for row in recorded if row["algorithm"] == "peerloom"]
+    forecasts = [runner.forecast(experiments[row["label"]], row["seconds_simulated"]) for row in swarms]
+    assert swarms and forecasts == pytest.approx([row["speedup"] for row in swarms], rel=0.2)
+
+
+def test_an_auxiliary_peer_adds_the_more_the_heavier_it_is_and_the_sooner_it_has_the_model() -> None:
+    def gain(weight: float, run_s: float) -> float:
+        (served,) = with_auxiliary([Machine(1.0, 1.0, count=32)], weight, run_s)
+        return 1 / served.sweep_s
+
+    assert gain(16, 5) == 1 < gain(16, 30) < gain(16, 1000)
+    assert gain(1, 1e9) == pytest.approx(2.5 * 0.9, rel=0.05)  # It saves only bits if it weighs as much as a member.
+    assert gain(1, 1000) < gain(4, 1000) < gain(16, 1000)
