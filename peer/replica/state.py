@@ -35,9 +35,10 @@ _OUT_OF_MEMORY = (
 
 
 class Checksum(NamedTuple):
-    """The sum of the bit patterns of all weights, and the round in which they were read.
+    """The sum of the bit patterns of all weights, and the number of different rounds in which they have been read.
 
-    Unlike the norm, it changes even if fine-tuning moves large weights by very little.
+    Unlike the norm, it changes even if fine-tuning moves large weights by very little. The round's own number would not
+    do: one step can end several rounds, and the weights may be read before and after that with no step in between.
     """
 
     value: int

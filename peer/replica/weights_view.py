@@ -117,7 +117,8 @@ class WeightsView:
                 norms = [self.read(partial(_norm_of, name), is_statistic(name)) for name in self._state.weights]
                 sums = [self.read(partial(_sum_bits, name), is_statistic(name)) for name in self._state.weights]
                 values = torch.stack(norms).tolist()
-                self.checksum = Checksum(sum(torch.stack(sums).tolist()), key[0])
+                rounds = self.checksum.round + (key[0] != self._norm_key[0])
+                self.checksum = Checksum(sum(torch.stack(sums).tolist()), rounds)
             self._norm = norm_of_parameters(dict(zip(self._state.weights, values, strict=True)))
             self._norm_key = key
             self._update_norm = None

@@ -6,11 +6,14 @@ from collections.abc import Mapping
 from random import Random
 
 import pytest
+import torch
 
 from peer.averaging.gate import FIRST_REFUSAL_ROUNDS, FROZEN_ROUNDS, MAX_RATIO, MIN_FAR_DIVERGENCE, Gate
 from peer.averaging.partners import PartnerTable
 from peer.averaging.score import Effect
-from peer.replica.state import Checksum
+from peer.replica.state import Checksum, State
+from peer.replica.weights_lock import WeightsLock
+from peer.replica.weights_view import WeightsView
 
 HEALTHY = ("ben", "cat", "dan", "fay", "gus")
 
@@ -146,3 +149,16 @@ def test_a_download_that_leaves_frozen_weights_unchanged_does_not_clear_them() -
     gate.record_movement(Checksum(7, round=1), 0.1)
     gate.advance(9, revision=1, absent=set())
     assert gate.is_frozen(Checksum(7, round=9)) and not gate.is_frozen(Checksum(8, round=9))
+
+
+def test_a_step_that_ends_several_rounds_does_not_make_the_weights_frozen() -> None:
+    gate = Gate(PartnerTable())
+    state = State({"w": torch.ones(4)}, round=62)
+    view = WeightsView(state, WeightsLock())
+    found = []
+    for round in (62, 64, 65):  # The first reading already sees the weights of round 64.
+        state.round = round
+        view.norm()
+        gate.record_movement(view.checksum, 0.1)
+        found.append(gate.is_frozen(view.checksum))
+    assert found == [False, False, True]
