@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
 
@@ -25,8 +25,9 @@ from peer.net.version_skew import describe_skew
 from peer.node.report import PeerReport, ServerResources, fetch_report
 from peer.progress.fingerprint import SIZE
 from peer.progress.stage import Standing
+from peer.progress.validation import SPIKE, with_margin
 from peer.replica.checkpoints.choice import describe_jumps
-from peer.replica.checkpoints.history import RunHistory
+from peer.replica.checkpoints.history import CurvePoint, RunHistory
 from peer.run.amendment import Amendment
 from peer.run.definition import Run
 from peer.run.time_left import ProgressRate
@@ -154,6 +155,13 @@ class RunReport:
     history_of: str
     history: RunHistory
 
+    @property
+    def curve(self) -> list[CurvePoint]:
+        """The points on the latest validation set, ordered by their round."""
+        points = self.history.curve
+        comparable = [each for each in points if each.validation.dataset == points[-1].validation.dataset]
+        return sorted(comparable, key=lambda each: each.validation.round)
+
 
 # ---------------------------------------------------------------- asking
 
@@ -223,7 +231,8 @@ def build_report(run: Run, amendment: Amendment, evidence: Evidence) -> RunRepor
     state = _find_state(run, amendment, evidence, model, trainers)
     work_per_s = sum(each.claims.tokens_per_s or 0.0 for each in trainers) if state == "training" else 0.0
     progress = model or StateSummary()
-    curve = tuple(each for each in report.history.curve if math.isfinite(each.validation.loss))
+    history = report.history.after_rollbacks(amendment)
+    curve = tuple(each for each in history.curve if math.isfinite(each.validation.loss))
     found = RunReport(
         run_id=run.run_id,
         name=run.name,
@@ -239,10 +248,11 @@ def build_report(run: Run, amendment: Amendment, evidence: Evidence) -> RunRepor
         members=tuple(members),
         servers=tuple(servers),
         history_of=source,
-        history=replace(report.history, curve=curve),
+        history=replace(history, curve=curve),
     )
     attention = (
         *_check_run(found),
+        *_check_loss(found.curve),
         *describe_jumps(found.history, amendment),
         *_check_servers(found, evidence),
         *_check_members(found, run),
@@ -335,6 +345,14 @@ def _check_run(report: RunReport) -> Iterator[str]:
         yield "no peer that is online has the weights of the rollback yet"
     elif report.state == "idle" and min(absences, default=0.0) > MAX_IDLE_S:
         yield f"nobody has trained for {duration(min(absences))}"
+
+
+def _check_loss(curve: Sequence[CurvePoint]) -> Iterator[str]:
+    """Compare the losses themselves, because a member's alarm ends when it leaves or loads another model."""
+    if losses := [each.validation for each in curve]:
+        best = min(losses, key=lambda each: each.loss)
+        if losses[-1].loss > with_margin(best.loss, SPIKE):
+            yield f"the loss has risen from {best.loss:.4f} at round {best.round:,} to {losses[-1].loss:.4f}"
 
 
 def _check_servers(report: RunReport, evidence: Evidence) -> Iterator[str]:

@@ -54,7 +54,7 @@ class Screen:
 
 def describe_run(report: RunReport, access: AccessList) -> Screen:
     """Return the screen of a report."""
-    curve = _select_curve(report.history.curve)
+    curve = report.curve
     seen = [each for each in report.members if each.status != "invited"]
     lines = {
         "state": f"{report.state}. {_STATES[report.state]}",
@@ -102,17 +102,6 @@ def _describe_progress(report: RunReport) -> str:
     if report.left_s is None:
         return text
     return f"{text}; {duration(report.left_s)} left at {throughput(report.work_per_s)} {report.unit}/s"
-
-
-def _select_curve(points: Sequence[CurvePoint]) -> list[CurvePoint]:
-    """Return the points on the latest validation set, without those that a rollback has discarded."""
-    kept: list[CurvePoint] = []
-    for point in points:
-        if kept and point.generation > kept[-1].generation:
-            kept = [each for each in kept if each.validation.round <= point.validation.round]
-        if point.validation.dataset == points[-1].validation.dataset:
-            kept.append(point)
-    return sorted(kept, key=lambda each: each.validation.round)
 
 
 def _describe_curve(curve: Sequence[CurvePoint]) -> str:

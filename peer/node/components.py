@@ -36,6 +36,7 @@ class Components:
         max_bytes = config.max_disk or run.disk_budget(size_of(replica.state.weights))
         self.checkpoints = Checkpointer(home.path, run.run_id, events, max_bytes, lost=lambda: home.lease.lost)
         self.checkpoints.keeps_history = replica.is_auxiliary
+        self.checkpoints.is_abandoned = lambda generation, round: members.amendment.has_abandoned(generation, round)
         self.history = HistoryRecorder(members, replica, home)
         validator.find_turn = lambda: find_turn(
             members.peer_id, replica.state.validation, self.history.others_losses, validator.dataset

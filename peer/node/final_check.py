@@ -6,10 +6,9 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from peer.net.records.summary import CLEAR_MARGIN
-from peer.progress.validation import Validation, with_margin
+from peer.progress.validation import SPIKE, Validation, with_margin
 from peer.replica.checkpoints import checkpoint_list, retention
 from peer.replica.checkpoints.checkpointer import Checkpointer
-from peer.replica.loss_monitor import SPIKE
 from peer.replica.validator import Validator
 from peer.system.home import Home
 

@@ -23,7 +23,6 @@ from peer.replica.checkpoints.checkpoint_list import CheckpointEntry
 from peer.replica.checkpoints.choice import choose_checkpoint
 from peer.replica.checkpoints.history import CheckpointSummary, RunHistory, read_history
 from peer.run import organizer
-from peer.run.access import AccessList
 from peer.run.amendment import Amendment
 from peer.statesync.rollback import find_copies, pin_checkpoint
 from peer.system.home import Home
@@ -68,7 +67,7 @@ def roll_back(
     is_folder = name == "replaced" or any(os.path.exists(each / checkpoint_list.ABOUT) for each in folders)
 
     def with_order(old: Amendment, chosen: CheckpointEntry | CheckpointSummary, donor: str) -> Amendment:
-        new = organizer.with_rollback(with_lr(old, run, lr), run, chosen.round, chosen.sha256, donor)
+        new = organizer.with_rollback(with_lr(old, run, lr), run, chosen.round, chosen.sha256, donor, chosen.generation)
         return organizer.with_finish(new, run, chosen.round, finish_in, chosen.tokens) if finish_in else new
 
     async def order_from_peer(network: Network) -> bool:
@@ -79,7 +78,7 @@ def roll_back(
         if holder is None or holder.member is None:
             return False
         old = organizer.draft_amendment(run, members.amendment, True, start_over)
-        chosen = choose_checkpoint(holder.history, name, old.access)
+        chosen = choose_checkpoint(holder.history.after_rollbacks(old), name, old.access)
         new = with_order(old, chosen, holder.member.peer_id)
         organizer.sign_and_save(members.amendments, new, key)
         session.announce(SUMMARY, old, new)
@@ -90,7 +89,7 @@ def roll_back(
         return True
 
     def order_from_home(old: Amendment, connected: Sequence[Member]) -> Amendment:
-        entry = checkpoint_list.select(home.path, name) if is_folder else _choose_own(session, name, old.access)
+        entry = checkpoint_list.select(home.path, name) if is_folder else _choose_own(session, name, old)
         new = with_order(old, entry, organizer.own_peer_id(home))
         pin_checkpoint(home, run, entry.path)
         return new
@@ -102,14 +101,14 @@ def roll_back(
     session.publish(order_from_home, start_over, SUMMARY, needs_own_peer=True)
 
 
-def _choose_own(session: Session, name: str, access: AccessList) -> CheckpointEntry:
-    history = read_history(session.home, session.run.run_id, access)
+def _choose_own(session: Session, name: str, amendment: Amendment) -> CheckpointEntry:
+    history = read_history(session.home, session.run.run_id, amendment.access).after_rollbacks(amendment)
     if not history.checkpoints:
         raise ConfigError(
             f"there is no checkpoint of this run in home '{session.home.path}', nor on a peer that is online; ask a "
             "member to start their peer, with --serve if the run has ended"
         )
-    chosen = choose_checkpoint(history, name, access)
+    chosen = choose_checkpoint(history, name, amendment.access)
     if not (copies := find_copies(session.home, chosen.round, chosen.sha256)):
         raise ConfigError(f"checkpoint {chosen.name} has just been deleted; choose another one from: peer run show")
     return copies[0]

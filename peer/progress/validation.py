@@ -7,6 +7,14 @@ from dataclasses import dataclass
 TOLERANCE = 0.05
 """Relative margin above the best validation loss within which no alarm is raised."""
 
+SPIKE = 0.2
+"""Relative increase in validation loss that counts as a spike.
+
+For a peer's alarm, the baseline is the lower of the previous two measurements. If the training loss is at or above the
+best validation loss, the best validation loss is used as the baseline instead. If the training loss is well
+below it and has fallen further, the increase is sudden overfitting.
+"""
+
 
 def with_margin(loss: float, margin: float) -> float:
     """Add a relative margin to a loss and return the result.

@@ -8,15 +8,7 @@ from collections.abc import Iterable
 from itertools import pairwise
 from statistics import fmean, median
 
-from peer.progress.validation import TOLERANCE, Validation, with_margin
-
-SPIKE = 0.2
-"""Relative increase in validation loss that counts as a spike.
-
-The baseline for the increase is the lower of the previous two measurements. If the training loss is at or above the
-best validation loss, the best validation loss is used as the baseline instead. If the training loss is
-well below it and has fallen further, the increase is sudden overfitting.
-"""
+from peer.progress.validation import SPIKE, TOLERANCE, Validation, with_margin
 
 MIN_ROUNDS, MAX_ROUNDS = 4, 50
 """Number of rounds from which the usual training loss and its noise are estimated."""

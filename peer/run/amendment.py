@@ -35,9 +35,21 @@ MIN_LR, MAX_LR = 1e-9, 10.0
 MAX_PHASES, MAX_SOURCES, MAX_SOURCE_LENGTH = 64, 32, 512
 """Limits on the number of changes of data, the sources of each, and the characters of a source."""
 
+MAX_FORKS = 32
+"""Number of recent rollbacks that an amendment remembers."""
+
 _Round = Annotated[int, Field(ge=0, le=MAX_ROUNDS)]
 _Release = Annotated[str, Field(pattern=f"^{RELEASE.pattern}$")]
 _Source = Annotated[str, Field(pattern=r"^\PC+$", max_length=MAX_SOURCE_LENGTH)]  # without control characters
+
+
+@dataclass(frozen=True)
+class Fork:
+    """Where a generation has branched off: from a checkpoint of the generation `parent`, in the given round."""
+
+    generation: Annotated[int, Field(ge=1, lt=2**63)]
+    parent: Annotated[int, Field(ge=0, lt=2**63)]
+    round: _Round
 
 
 @dataclass(frozen=True)
@@ -50,12 +62,14 @@ class Rollback:
         round: Round of the checkpoint.
         sha256: Hash of the checkpoint's weights.
         donor: Id of the peer that serves the checkpoint, or an empty string if it is unknown.
+        forks: This rollback and the earlier ones, oldest first, or None if they are unknown.
     """
 
     generation: Annotated[int, Field(ge=1, lt=2**63)]
     round: _Round
     sha256: Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
     donor: Annotated[str, Field(max_length=32)] = ""
+    forks: Annotated[tuple[Fork, ...], Field(max_length=MAX_FORKS)] | None = None
 
 
 @dataclass(frozen=True)
@@ -137,6 +151,18 @@ class Amendment:
     def generation(self) -> int:
         """The generation of the latest rollback, or 0 if there is none."""
         return self.rollback.generation if self.rollback else 0
+
+    def has_abandoned(self, generation: int, round: int) -> bool:
+        """Return whether the rollbacks have left a model behind, so that the run's model does not descend from it."""
+        if self.rollback is None or generation >= self.generation:
+            return False
+        ancestor = self.generation
+        last_round = self.rollback.round
+        for fork in reversed(self.rollback.forks or ()):
+            if fork.generation == ancestor > generation:
+                ancestor = fork.parent
+                last_round = fork.round
+        return generation > ancestor or round > last_round
 
     def budget(self, manifest_tokens: int | None) -> int | None:
         """Return the effective token budget, if any."""

@@ -16,7 +16,17 @@ from peer.net.ports import prefer_port
 from peer.net.tickets import PEER_ID
 from peer.net.version_skew import describe_needed_release
 from peer.run.access import MAX_BLOCKED, ORGANIZER, AccessList
-from peer.run.amendment import MAX_PHASES, UNLIMITED_ROUNDS, Amendment, DataPhase, Decay, Rollback, next_version
+from peer.run.amendment import (
+    MAX_FORKS,
+    MAX_PHASES,
+    UNLIMITED_ROUNDS,
+    Amendment,
+    DataPhase,
+    Decay,
+    Fork,
+    Rollback,
+    next_version,
+)
 from peer.run.amendment_store import AmendmentStore
 from peer.run.definition import Run
 from peer.run.schedule import check_schedule
@@ -358,8 +368,12 @@ def with_finish(draft: Amendment, run: Run, present: int, rounds: int, tokens: i
     return replace(draft, decay=Decay(present, end, run.lr_factor(draft, present, tokens)))
 
 
-def with_rollback(draft: Amendment, run: Run, round: int, sha256: str, donor: str = "") -> Amendment:
+def with_rollback(
+    draft: Amendment, run: Run, round: int, sha256: str, donor: str = "", generation: int | None = None
+) -> Amendment:
     """Request a rollback to a checkpoint of the peer `donor`, and cancel any early finish that began after it.
+
+    `generation` is that of the checkpoint. By default, it is the latest one that has not abandoned that round.
 
     Raises:
         ConfigError: If the checkpoint is beyond the end of the run.
@@ -367,7 +381,12 @@ def with_rollback(draft: Amendment, run: Run, round: int, sha256: str, donor: st
     if round > (last := draft.last_round(run.rounds)):
         raise ConfigError(f"the checkpoint is from round {round}, but the run ends at round {last}; extend the run")
     decay = draft.decay if draft.decay and draft.decay.start <= round else None
-    return replace(draft, rollback=Rollback(draft.version, round, sha256, donor), decay=decay)
+    forks = (draft.rollback and draft.rollback.forks) or ()
+    if generation is None:
+        started = [each.generation for each in forks if each.round <= round]
+        generation = max((each for each in started if not draft.has_abandoned(each, round)), default=0)
+    forks = (*forks, Fork(draft.version, generation, round))[-MAX_FORKS:]
+    return replace(draft, rollback=Rollback(draft.version, round, sha256, donor, forks), decay=decay)
 
 
 def sign_and_save(store: AmendmentStore, amendment: Amendment, key: Identity) -> None:

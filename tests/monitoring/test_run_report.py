@@ -26,7 +26,7 @@ from peer.node.report import MAX_REPORT_BYTES, PeerReport, ServerResources, fetc
 from peer.progress.validation import Validation
 from peer.replica.checkpoints.history import CurvePoint, RunHistory
 from peer.run.access import AccessList
-from peer.run.amendment import Amendment, Rollback
+from peer.run.amendment import Amendment, Fork, Rollback
 from peer.run.definition import Run
 from peer.system import runtime
 from tests.node.auxiliary_swarm import RUN, SERVERS, STEP_S, AuxiliarySwarm
@@ -185,9 +185,24 @@ def test_only_what_concerns_the_run_needs_attention() -> None:
 def test_the_curve_omits_other_data_and_what_was_rolled_back() -> None:
     losses = [(0, 1, 1.0, "old"), (0, 2, 5.0, "new"), (0, 4, 2.0, "new"), (7, 3, 4.0, "new"), (7, 4, 3.0, "new")]
     curve = tuple(CurvePoint(NOW_S, at, 0, ANN, Validation(loss, round, data)) for at, round, loss, data in losses)
-    screen = describe_run(report_of(server=PeerReport(RunHistory(curve=curve))), ACCESS)
+    amendment = Amendment(access=ACCESS, rollback=Rollback(7, 2, "0" * 64))
+    screen = describe_run(report_of(server=PeerReport(RunHistory(curve=curve)), amendment=amendment), ACCESS)
     assert [each.validation.loss for each in screen.curve] == [5.0, 4.0, 3.0]
     assert "█▅▁" in "".join(format_screen(screen))
+
+
+@pytest.mark.parametrize(
+    ("fork", "losses", "has_risen"),
+    [(Fork(9, 0, 64), [2.9], False), (Fork(9, 7, 100), [2.9, 2.4], False), (Fork(9, 0, 209), [2.9, 5.4], True)],
+    ids=["before the damage", "within the repair", "back to the damage"],
+)
+def test_the_curve_is_that_of_the_models_ancestors(fork: Fork, losses: list[float], has_risen: bool) -> None:
+    points = [(0, 30, 2.9), (0, 187, 5.4), (7, 80, 2.4), (7, 172, 2.3)]
+    curve = tuple(CurvePoint(NOW_S, at, 0, ANN, Validation(loss, round, "d")) for at, round, loss in points)
+    amendment = Amendment(access=ACCESS, rollback=Rollback(9, fork.round, "0" * 64, forks=(Fork(7, 0, 64), fork)))
+    report = report_of(server=PeerReport(RunHistory(curve=curve)), amendment=amendment)
+    assert [each.validation.loss for each in describe_run(report, ACCESS).curve] == losses
+    assert any("5.4" in each for each in report.attention) == has_risen
 
 
 def test_two_thousand_members_fit_on_a_screen() -> None:

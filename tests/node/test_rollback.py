@@ -251,3 +251,22 @@ async def test_a_server_with_a_full_disk_keeps_its_way_back_and_says_so(tmp_path
         await swarm.roll_back(before[0].name)
         await swarm.until(lambda: swarm.has_rolled_back(ANN))
     await swarm.stop()
+
+
+async def test_an_abandoned_checkpoint_is_marked_and_restored_only_by_its_name(tmp_path: Path) -> None:
+    swarm = Community(tmp_path)
+    Server(swarm, SERVER, serve=True)
+    await Member(swarm, ANN).reach(10)
+    first = swarm.history.checkpoints[0]
+    await swarm.roll_back(first.name)
+    amendment = AmendmentStore(swarm.run, swarm.laptop.amendment(swarm.run.run_id)).current
+    kept, *_, last = swarm.history.after_rollbacks(amendment).checkpoints
+    assert (kept.is_abandoned, last.is_abandoned) == (False, True)
+    for name in (str(last.round), "latest"):
+        with pytest.raises(ConfigError, match="abandoned"):
+            await swarm.roll_back(name)
+    await swarm.roll_back(last.name)
+    amendment = AmendmentStore(swarm.run, swarm.laptop.amendment(swarm.run.run_id)).current
+    assert swarm.node(SERVER).replica.state.round == last.round
+    assert not amendment.has_abandoned(last.generation, last.round)
+    await swarm.stop()

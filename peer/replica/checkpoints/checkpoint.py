@@ -45,6 +45,7 @@ from peer.replica.checkpoints.checkpoint_list import (
     WEIGHTS,
     CheckpointEntry,
     DamagedCheckpoint,
+    IsAbandoned,
     checkpoint_paths,
     describe,
     find_entry,
@@ -292,6 +293,7 @@ def write(
     max_bytes: int | None = None,
     cancelled: Callable[[], bool] = bool,
     keeps_history: bool = False,
+    is_abandoned: IsAbandoned | None = None,
 ) -> SavedCheckpoint:
     """Write a checkpoint and apply the retention policy. See `save` for the other arguments and errors.
 
@@ -313,7 +315,7 @@ def write(
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         _remove_leftovers(folder)
         kept_bytes = (max_bytes or _default_budget(managed_entries(home, run_id))) if keeps_history else 0
-        ensure_free_space(home, contents.size_bytes, run_id, kept_bytes)
+        ensure_free_space(home, contents.size_bytes, run_id, kept_bytes, is_abandoned)
         unfinished.mkdir(mode=0o700)
         _write_files(unfinished, contents, _checked_chunks(contents, cancelled))
         if cancelled():
@@ -327,7 +329,7 @@ def write(
         raise
     # If pruning fails, it is retried at the next save.
     with suppress(OSError):
-        found = managed_entries(home, run_id)
+        found = managed_entries(home, run_id, is_abandoned)
         _prune(found, retention.plan_retention(found, max_bytes or _default_budget(found)))
     return SavedCheckpoint(folder / name, contents.size_bytes, runtime.monotonic() - started_s)
 
@@ -336,7 +338,9 @@ def _default_budget(found: Sequence[CheckpointEntry]) -> int:
     return max((retention.default_budget(each.weights_bytes, each.optimizer_bytes) for each in found), default=0)
 
 
-def ensure_free_space(home: Path, size_bytes: int, run_id: str, kept_bytes: int = 0) -> None:
+def ensure_free_space(
+    home: Path, size_bytes: int, run_id: str, kept_bytes: int = 0, is_abandoned: IsAbandoned | None = None
+) -> None:
     """Prune old checkpoints until at least `size_bytes` of disk space is free.
 
     The latest checkpoint, the best checkpoint and the most recent "replaced" checkpoint are always kept, and so are
@@ -349,7 +353,7 @@ def ensure_free_space(home: Path, size_bytes: int, run_id: str, kept_bytes: int 
     free = files.free_bytes(home / "checkpoints")
     if free is None or free >= size_bytes:
         return
-    found = managed_entries(home, run_id)
+    found = managed_entries(home, run_id, is_abandoned)
     latest = min(found, key=is_copy, default=None)
     max_bytes = sum(entry.size_bytes for entry in found) + free - size_bytes
     # Drop the optimizer state of older checkpoints first, because the next regular save would delete it anyway.

@@ -5,8 +5,9 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,9 @@ from peer.system import formats
 
 WEIGHTS, OPTIMIZER, ABOUT = "weights.safetensors", "optimizer.safetensors", "state.json"
 MANAGED = ".managed"
+
+IsAbandoned = Callable[[int, int], bool]
+"""See `Amendment.has_abandoned`."""
 
 _NAME = re.compile(r"round-\d{8,}-step-\d{8,}-save-(\d{8,})")
 
@@ -67,9 +71,12 @@ def unreadable_paths(home: Path) -> list[Path]:
     return [path for path in checkpoint_paths(home / "checkpoints") if not find_entry(path) and path.exists()]
 
 
-def managed_entries(home: Path, run_id: str) -> list[CheckpointEntry]:
+def managed_entries(home: Path, run_id: str, is_abandoned: IsAbandoned | None = None) -> list[CheckpointEntry]:
     """Return the checkpoints that belong to the given run and are subject to the retention policy."""
-    return [entry for entry in entries(home) if entry.managed and entry.run_id == run_id]
+    found = [entry for entry in entries(home) if entry.managed and entry.run_id == run_id]
+    if is_abandoned is None:
+        return found
+    return [replace(entry, is_abandoned=is_abandoned(entry.generation, entry.round)) for entry in found]
 
 
 def newest(home: Path) -> CheckpointEntry | None:

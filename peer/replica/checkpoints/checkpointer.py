@@ -52,6 +52,7 @@ class Checkpointer:
 
     Attributes:
         keeps_history: Whether a full disk fails a save, instead of costing checkpoints that the budget allows.
+        is_abandoned: Tells which checkpoints the rollbacks have abandoned. They are the first to be deleted.
         has_skipped_best: Whether weights with a new lowest loss were not saved because the write budget was exhausted.
             If so, the caller should validate the next periodic checkpoint, so that it can become the best checkpoint.
     """
@@ -83,6 +84,7 @@ class Checkpointer:
         self._best_losses = self._read_best_losses()
         self.has_skipped_best = False
         self.keeps_history = False
+        self.is_abandoned: checkpoint_list.IsAbandoned | None = None
 
     @property
     def best(self) -> Validation | None:
@@ -231,7 +233,9 @@ class Checkpointer:
         round = contents.state.round
         try:
             with self.schedule.charge_time() if kind == "regular" else nullcontext():
-                saved = checkpoint.write(self._home, contents, self._max_bytes, self._is_cancelled, self.keeps_history)
+                saved = checkpoint.write(
+                    self._home, contents, self._max_bytes, self._is_cancelled, self.keeps_history, self.is_abandoned
+                )
         except Cancelled:
             return False
         except checkpoint.NonFiniteState as error:

@@ -24,6 +24,8 @@ MAX_SHOWN = 5
 def choose_checkpoint(history: RunHistory, name: str, access: AccessList) -> CheckpointSummary:
     """Return the checkpoint for a `CheckpointSummary.name`, for "best" or "latest", or for a round's number.
 
+    `history` is a result of `RunHistory.after_rollbacks`.
+
     Raises:
         ConfigError: If there is no such checkpoint, or if only the organizer can tell whether it is the right one.
     """
@@ -36,6 +38,7 @@ def choose_checkpoint(history: RunHistory, name: str, access: AccessList) -> Che
         found = list(checkpoints[-1:])
     else:
         found = [each for each in checkpoints if str(each.round) == name]
+        found = [each for each in found if not each.is_abandoned] or found
     if not found and name == "best":
         raise _refuse("there is no checkpoint that has been saved with its loss and is free of doubt", history, access)
     if not found:
@@ -43,6 +46,8 @@ def choose_checkpoint(history: RunHistory, name: str, access: AccessList) -> Che
     if len(found) > 1:
         raise _refuse(f"round {name} has {len(found)} different checkpoints", history, access)
     (chosen,) = found
+    if chosen.is_abandoned:
+        raise _refuse(f"'{name}' is checkpoint {chosen.name}, which a rollback has abandoned", history, access)
     if chosen.suspects:
         doubt = f"it counts more work for {_name_all(chosen.suspects, access)} than their speed explains"
         raise _refuse(f"'{name}' is checkpoint {chosen.name}, but {doubt}", history, access)
@@ -54,7 +59,7 @@ def choose_checkpoint(history: RunHistory, name: str, access: AccessList) -> Che
 
 def _find_best(checkpoints: Sequence[CheckpointSummary], access: AccessList) -> list[CheckpointSummary]:
     """Return the checkpoint of the latest series with the lowest loss, unless a blocked member has raised its count."""
-    usable = [each for each in checkpoints if not access.blocked.intersection(each.suspects)]
+    usable = [each for each in checkpoints if not (each.is_abandoned or access.blocked.intersection(each.suspects))]
     losses = [(each.validation, each) for each in usable if each.validation and each.is_measured]
     if not losses:
         return []
@@ -66,7 +71,8 @@ def _find_best(checkpoints: Sequence[CheckpointSummary], access: AccessList) -> 
 def _find_unexplained_blocks(history: RunHistory, chosen: CheckpointSummary, access: AccessList) -> set[str]:
     """Return the blocked members that have taken part before a checkpoint, and whose lie has no known beginning."""
     earlier = history.checkpoints[: history.checkpoints.index(chosen) + 1]
-    involved = {peer_id for each in earlier for peer_id in each.added} | access.auxiliaries.keys()
+    involved = {peer_id for each in earlier if not each.is_abandoned for peer_id in each.added}
+    involved |= access.auxiliaries.keys()
     return (involved & access.blocked) - {each.peer_id for each in history.jumps}
 
 
@@ -81,10 +87,11 @@ def _refuse(problem: str, history: RunHistory, access: AccessList) -> ConfigErro
 
 def checkpoint_rows(history: RunHistory, access: AccessList) -> list[tuple[str, ...]]:
     """Return the `CHECKPOINT_COLUMNS` of each checkpoint, starting with the newest."""
-    datasets = [each.validation.dataset for each in history.checkpoints if each.validation]
+    ordered = sorted(history.checkpoints, key=lambda each: not each.is_abandoned)
+    datasets = [each.validation.dataset for each in ordered if each.validation]
     return [
         (
-            each.name,
+            each.name + (" (abandoned)" if each.is_abandoned else ""),
             _format_time(each.time_s),
             _format_loss(each, datasets[-1] if datasets else ""),
             quantity(each.tokens) + (" (in doubt)" if each.suspects else ""),
@@ -96,7 +103,7 @@ def checkpoint_rows(history: RunHistory, access: AccessList) -> list[tuple[str, 
 
 def describe_jumps(history: RunHistory, amendment: Amendment) -> list[str]:
     """Return a sentence for each member whose count has jumped since the last rollback."""
-    clean = [each for each in history.checkpoints if not each.suspects]
+    clean = [each for each in history.checkpoints if not (each.suspects or each.is_abandoned)]
     advice = f"; the last checkpoint without doubt is {clean[-1].name}" if clean else ""
     return [
         f"by round {each.round} ({_format_time(each.time_s)} UTC), the count of "

@@ -21,7 +21,7 @@ from peer.replica.checkpoints import checkpoint_list
 from peer.replica.checkpoints.checkpoint_list import CheckpointEntry
 from peer.replica.checkpoints.retention import Kind
 from peer.run.access import AccessList
-from peer.run.amendment import MAX_ROUNDS
+from peer.run.amendment import MAX_ROUNDS, Amendment
 from peer.system import formats
 from peer.system.home import Home
 
@@ -73,6 +73,7 @@ class CheckpointSummary:
         is_measured: Whether the checkpoint was saved with that loss.
         added: The work of each member since the previous checkpoint from which this one descends.
         suspects: The members whose count in it is in doubt.
+        is_abandoned: Whether a rollback has left it behind. Only `RunHistory.after_rollbacks` sets this.
     """
 
     sha256: Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
@@ -85,6 +86,7 @@ class CheckpointSummary:
     is_measured: bool
     added: dict[_PeerId, _Work]
     suspects: tuple[_PeerId, ...]
+    is_abandoned: bool = False
 
     @property
     def name(self) -> str:
@@ -99,6 +101,15 @@ class RunHistory:
     checkpoints: Annotated[tuple[CheckpointSummary, ...], Field(max_length=MAX_CHECKPOINTS)] = ()
     curve: Annotated[tuple[CurvePoint, ...], Field(max_length=MAX_POINTS)] = ()
     jumps: Annotated[tuple[CountJump, ...], Field(max_length=MAX_JUMPS)] = ()
+
+    def after_rollbacks(self, amendment: Amendment) -> RunHistory:
+        """Mark the checkpoints that the rollbacks have abandoned, and drop the losses of those models."""
+        checkpoints = [
+            replace(each, is_abandoned=amendment.has_abandoned(each.generation, each.round))
+            for each in self.checkpoints
+        ]
+        curve = [each for each in self.curve if not amendment.has_abandoned(each.generation, each.validation.round)]
+        return replace(self, checkpoints=tuple(checkpoints), curve=tuple(curve))
 
 
 @dataclass(frozen=True)

@@ -51,6 +51,7 @@ class CheckpointInfo:
         measured: Whether `validation` was measured on these weights. If False, the checkpoint cannot be selected as the
             best checkpoint.
         generation: See `peer.replica.state.State`.
+        is_abandoned: Whether a rollback has left it behind. It is not stored, but follows from the amendment.
     """
 
     time: float
@@ -60,6 +61,7 @@ class CheckpointInfo:
     validation: Validation | None = None
     measured: bool = False
     generation: int = 0
+    is_abandoned: bool = False
 
     @property
     def size_bytes(self) -> int:
@@ -83,7 +85,8 @@ def plan_retention(checkpoints: Sequence[CheckpointInfo], max_bytes: float) -> l
 
     The latest checkpoint, the best checkpoint of each recent series and the most recent replaced checkpoint are kept
     even if they exceed the budget. The remaining budget is allocated first to the second most recent checkpoint, then
-    to older "replaced" checkpoints, and finally to historical checkpoints.
+    to older "replaced" checkpoints, then to historical checkpoints, and finally to abandoned ones. Of those, only the
+    most recent replaced checkpoint is always kept, so that a rollback can be undone.
 
     Args:
         checkpoints: Existing checkpoints, ordered from most to least recently written.
@@ -104,12 +107,20 @@ def plan_retention(checkpoints: Sequence[CheckpointInfo], max_bytes: float) -> l
             if planned_bytes(checkpoints, plan) > limit_bytes:
                 plan[index].pop()
 
+    def find_best(indices: Sequence[int]) -> list[int]:
+        best = best_by_series([checkpoints[index] for index in indices])
+        return sorted(map(checkpoints.index, best.values()))[:MAX_SERIES]
+
+    current = [index for index, each in enumerate(checkpoints) if not each.is_abandoned]
+    abandoned = [index for index, each in enumerate(checkpoints) if each.is_abandoned]
     keep(regular[:1], "latest")
-    keep(sorted(map(checkpoints.index, best_by_series(checkpoints).values()))[:MAX_SERIES], "best")
+    keep(find_best(current), "best")
     keep(replaced[:1], "replaced")
     keep(previous[:1], "previous", max_bytes)
-    keep(replaced[1:MAX_REPLACED], "replaced", max_bytes)
-    keep(_select_history(checkpoints, plan, max_bytes - planned_bytes(checkpoints, plan)), "history")
+    keep([index for index in replaced[1:MAX_REPLACED] if index in current], "replaced", max_bytes)
+    keep(_select_history(checkpoints, current, plan, max_bytes), "history")
+    keep(find_best(abandoned), "best", max_bytes)
+    keep(_select_history(checkpoints, abandoned, plan, max_bytes), "history")
     return plan
 
 
@@ -146,8 +157,10 @@ def current_best(checkpoints: Sequence[Info]) -> Info | None:
     return next((best[each] for each in series if each in best), None)
 
 
-def _select_history(checkpoints: Sequence[CheckpointInfo], plan: list[list[Reason]], max_bytes: float) -> list[int]:
-    """Return the indices of additional checkpoints to keep, such that their ages are logarithmically spaced.
+def _select_history(
+    checkpoints: Sequence[CheckpointInfo], candidates: Sequence[int], plan: list[list[Reason]], max_bytes: float
+) -> list[int]:
+    """Return the indices of additional candidates to keep, such that their ages are logarithmically spaced.
 
     The function repeatedly drops the checkpoint whose removal leaves the smallest gap. The gap is defined as the ratio
     between the ages of the two neighboring checkpoints. Because this ratio decreases over time, a dropped checkpoint
@@ -155,12 +168,13 @@ def _select_history(checkpoints: Sequence[CheckpointInfo], plan: list[list[Reaso
     """
     now = max((each.time for each, reasons in zip(checkpoints, plan, strict=True) if reasons), default=0.0)
     age_s = [1.0 + abs(now - each.time) for each in checkpoints]  # the clock may have been set back
-    history = sorted((index for index, reasons in enumerate(plan) if not reasons), key=lambda index: age_s[index])
+    spare_bytes = max_bytes - planned_bytes(checkpoints, plan)
+    history = sorted((index for index in candidates if not plan[index]), key=lambda index: age_s[index])
     while history:
         younger = [1.0, *(age_s[index] for index in history[:-1])]
         older = [*(age_s[index] for index in history[1:]), math.inf]
         gaps = [old / young for young, old in zip(younger, older, strict=True)]
-        if min(gaps) > AGE_RATIO and sum(checkpoints[index].weights_bytes for index in history) <= max_bytes:
+        if min(gaps) > AGE_RATIO and sum(checkpoints[index].weights_bytes for index in history) <= spare_bytes:
             break
         del history[gaps.index(min(gaps))]
     return history

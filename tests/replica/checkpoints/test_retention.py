@@ -73,3 +73,14 @@ def test_the_default_budget_spreads_the_history_over_a_month() -> None:
     ages = kept_ages(times, default_budget(1, 4))
     assert ages[-1] > times[-1]
     assert max(older / younger for younger, older in pairwise(ages[1:])) < 5
+
+
+def test_abandoned_checkpoints_are_deleted_first() -> None:
+    def info(time: int, loss: float, generation: int = 0, is_abandoned: bool = False) -> CheckpointInfo:
+        found = CheckpointInfo(time=time, weights_bytes=1, validation=Validation(loss, 0, "a"), measured=True)
+        return replace(found, generation=generation, is_abandoned=is_abandoned)
+
+    abandoned = [info(990, 5.0, is_abandoned=True), info(900, 1.0, is_abandoned=True)]
+    disk = [info(1000, 2.0, generation=7), *abandoned, info(700, 2.5), info(600, 3.0), info(0, 4.0)]
+    assert prune(disk, 4) == [each for each in disk if not each.is_abandoned]
+    assert prune(disk, 6) == disk
