@@ -124,8 +124,8 @@ class OuterConfig:
         gain: Factor by which the outer momentum multiplies a steady movement of the weights. A gain of A corresponds
             to a momentum of 1 − 1/A, so 1 disables the momentum. If "auto", the gain follows from the swarm's size, the
             measured divergence and the length of the run.
-        lag_rounds: Time constant of the trailing average, in rounds. If "auto", it is five times the measured time
-            in which the whole model is exchanged once.
+        lag_rounds: Time constant of the trailing average, in rounds. If "auto", it is about five times the measured
+            time in which the whole model is exchanged once, and can be shorter with an auxiliary peer.
         max_lr_scale: Largest factor by which the inner learning rate is scaled up in a large swarm, on a slow peer or
             for a larger batch. If "auto", it rises to 3 during the run for optimizers that normalize their updates,
             such as AdamW, Muon and LoRDO. For all others it is 1, because the largest stable learning rate of SGD does
