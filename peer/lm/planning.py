@@ -28,7 +28,8 @@ from peer.run.forecast import (
 )
 from peer.system.units import counted, rate, size
 
-MIN_AUXILIARY_GAIN = 1.05
+MIN_AUXILIARY_GAIN = 1.2
+"""A smaller gain is within the error of the forecast, and so no reason to rent a server."""
 
 WEIGHTS_PER_CORE_S = 24e6
 """Number of weights that one core of an auxiliary peer averages per second, as measured by benchmarks/auxiliary.py."""
@@ -54,7 +55,7 @@ class AuxiliaryPlan:
 
     def __str__(self) -> str:
         if not (self.is_useful or self.keeps_model):
-            return "an auxiliary peer would add almost nothing, because the members already mix fast enough"
+            return "an auxiliary peer would add little, because the members already mix fast enough"
         sent_bits_per_s = ONE_BIT_RATIO * self.received_bits_per_s
         daily_bytes = (sent_bits_per_s + self.received_bits_per_s) / 8 * self.online * DAY_S
         cores = math.ceil(self.received_bits_per_s / WEIGHTS_PER_CORE_S)

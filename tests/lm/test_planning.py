@@ -113,7 +113,7 @@ def test_an_auxiliary_peer_helps_thin_uplinks_but_not_a_swarm_that_has_fiber() -
     thin, fiber = (plan_run(run, ["28xrtx3090@10Mbit", f"4xrtx3090@{each}"]) for each in ("10Mbit", "1Gbit"))
     assert thin.auxiliary.speedup > 1.2 * thin.forecast.speedup and "of traffic per day" in thin.advice[-1]
     assert 0.5 * 32 * 8e6 < thin.auxiliary.received_bits_per_s < 32 * 8e6
-    assert "almost nothing" in fiber.advice[-1]
+    assert not fiber.auxiliary.is_useful and "of traffic per day" not in fiber.advice[-1]
 
 
 @pytest.mark.parametrize(("others", "is_needed"), [([], True), (["t4@1Gbit"], False)])
