@@ -231,7 +231,7 @@ def summarize(month: Month, days: int, rounds_per_hour: int) -> Report:
         "training": month.training,
         "upgraded": month.upgraded,
         "finishers": len(month.seen.finishers),
-        "alarms": Counter(each.record["what"] for each in month.seen.alarms),
+        "alarms": dict(Counter(each.record["what"] for each in month.seen.alarms)),
     }
     notes = [f"{month.upgraded} peers stopped to upgrade, and {len(month.seen.finishers)} were online at the end"]
     failures = [f"under {MIN_DONATED:.0%} of the donated time is in the final model"] * (month.donated < MIN_DONATED)
