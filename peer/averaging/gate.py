@@ -21,7 +21,8 @@ from collections.abc import Mapping, Set
 from itertools import dropwhile
 from statistics import median_low
 
-from peer.averaging.partners import Partner, PartnerTable
+from peer.averaging.partners import OFFENSES_UNTIL_BAN, Partner, PartnerTable
+from peer.averaging.refusal_streak import RefusalStreak
 from peer.averaging.score import Effect
 from peer.errors import Refusal
 from peer.replica.state import Checksum
@@ -93,6 +94,8 @@ class Gate:
         if revision != self._revision:
             self._revision = revision
             self._outcomes.clear()
+            for row in self._table.values():
+                row.streak = RefusalStreak()
         if absent:
             self._recent = deque((each for each in self._recent if each not in absent), RECENT_EXCHANGES)
 
@@ -127,6 +130,7 @@ class Gate:
         """Record the divergence that a delta has shown for each of its parameters, even if it has been refused."""
         row = self._table.touch(partner)
         row.far_deltas = row.far_deltas + 1 if is_far else 0
+        row.streak.add(is_far, self._round)
         self._recent.append(partner)
         if is_far and self.is_sole(partner) and not self._is_far_in_part:  # It must not raise its own limit.
             row.divergences = {**divergences, **row.divergences}
@@ -186,6 +190,23 @@ class Gate:
             elif row.far_deltas >= FAR_DELTAS_UNTIL_NAMED:
                 reasons[name] = "far"
         return reasons
+
+    def list_refused(self) -> dict[str, tuple[str, int, int]]:
+        """Return the partners that the organizer should know of, with a reason and the first and the last round.
+
+        Unlike `faulty`, this omits a few far deltas in a row, which a member that returns can send.
+        """
+        faulty = self.faulty
+        found = {}
+        for name, row in self._table.items():
+            first_round = row.streak.first_round if row.streak.excess else self._round
+            if row.backoff.offenses >= OFFENSES_UNTIL_BAN:
+                found[name] = "invalid", first_round, self._round
+            elif row.streak.is_persistent:
+                found[name] = "far", first_round, row.streak.last_round
+            elif faulty.get(name, "far") != "far":
+                found[name] = faulty[name], first_round, self._round
+        return found
 
     def record_outcome(self, partner: str, is_refused: bool) -> None:
         """Record that an exchange was applied, or that either side refused it for one of the `STRAY_REASONS`."""

@@ -14,6 +14,7 @@ from collections.abc import Callable, ItemsView, Sequence, ValuesView
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
+from peer.averaging.refusal_streak import RefusalStreak
 from peer.averaging.score import PartnerScore
 from peer.errors import Refusal
 from peer.net.records.member import Member
@@ -82,6 +83,7 @@ class Partner:
         backoff: Its recent failures and offenses.
         divergences: The divergence that its latest delta of each parameter has shown.
         far_deltas: Number of its latest deltas that this peer has refused as too far (see `peer.averaging.gate`).
+        streak: Its refusals as too far, including those that are not consecutive.
         is_frozen: Whether it has reported that its weights are frozen, and has completed no exchange since.
         score: The measured effect of its deltas.
         times_harmful: How often it has been found harmful since its score was last positive.
@@ -100,6 +102,7 @@ class Partner:
     backoff: Backoff = Backoff()
     divergences: dict[str, float] = field(default_factory=dict)
     far_deltas: int = 0
+    streak: RefusalStreak = field(default_factory=RefusalStreak)
     is_frozen: bool = False
     score: PartnerScore = field(default_factory=PartnerScore)
     times_harmful: int = 0

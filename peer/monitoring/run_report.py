@@ -27,14 +27,18 @@ from peer.progress.fingerprint import SIZE
 from peer.progress.stage import Standing
 from peer.progress.validation import SPIKE, with_margin
 from peer.replica.checkpoints.choice import describe_jumps
-from peer.replica.checkpoints.history import CurvePoint, RunHistory
+from peer.replica.checkpoints.history import CurvePoint, RefusedPartner, RunHistory
+from peer.run.access import AccessList
 from peer.run.amendment import Amendment
 from peer.run.definition import Run
 from peer.run.time_left import ProgressRate
 from peer.system.units import duration, size
 
 MAX_ASKED = 3
-"""Number of members that are asked in turn for the history if no server has it."""
+"""Number of members that are asked for their history if no server has one, or if somebody is being refused."""
+
+REFUSED_S = 24 * 3600.0
+"""Time after its last refusal for which a member needs attention, unless it is blocked or the run is rolled back."""
 
 MAX_IDLE_S = 24 * 3600.0
 """Time without any member after which an unfinished run needs attention. Nights without members are normal."""
@@ -125,6 +129,26 @@ class ServerReport:
 
 
 @dataclass(frozen=True)
+class RefusedMember:
+    """A member or a server whose exchanges the peers that were asked have kept refusing since the last rollback.
+
+    Attributes:
+        name: What `peer run block` accepts for it.
+        by: The names of those peers.
+        reasons: See `Gate.list_refused`.
+        age_s: Time since the last refusal.
+    """
+
+    peer_id: str
+    name: str
+    by: tuple[str, ...]
+    reasons: tuple[str, ...]
+    first_round: int
+    last_round: int
+    age_s: float
+
+
+@dataclass(frozen=True)
 class RunReport:
     """A run at one moment. docs/operating.md describes the states.
 
@@ -136,6 +160,7 @@ class RunReport:
         work: The count of that model, in `unit`.
         work_per_s: The speed of all members that are online.
         left_s: The time until the end at that speed, or None while nobody trains.
+        refused: Those who keep being refused, starting with the earliest.
         history: The validation curve and the checkpoints of the peer `history_of`.
     """
 
@@ -152,6 +177,7 @@ class RunReport:
     left_s: float | None
     members: tuple[MemberReport, ...]
     servers: tuple[ServerReport, ...]
+    refused: tuple[RefusedMember, ...]
     history_of: str
     history: RunHistory
 
@@ -167,7 +193,7 @@ class RunReport:
 
 
 async def gather_evidence(members: MemberList) -> Evidence:
-    """Update the amendment, read all records, and ask the servers for reports, or a member if they have no history."""
+    """Update the amendment, read all records, and ask the servers for reports, and some members if necessary."""
     await members.refresh_amendment()
     run = members.definition
     network = members.network
@@ -195,11 +221,11 @@ async def gather_evidence(members: MemberList) -> Evidence:
     await asyncio.gather(*map(ask, members.auxiliary_ids))
     online = [records[each] for each in models if evidence.is_online(each) and not members.is_auxiliary(each)]
     online.sort(key=lambda each: -each.claims.work)  # Who has trained the most has seen the most.
-    if not any(each.history.checkpoints for each in reports.values()):
+    has_distrust = any("distrust" in decode_alarms(each.claims.alarms) for each in online)
+    has_doubts = has_distrust or _find_refused(members.amendment, replace(evidence, reports=reports))
+    if has_doubts or not any(each.history.checkpoints for each in reports.values()):
         for member in await find_reachable(network, online, MAX_ASKED):
             await ask(member.peer_id)
-            if member.peer_id in reports:
-                break
     return replace(evidence, reports=reports, failures=failures)
 
 
@@ -216,7 +242,7 @@ def build_report(run: Run, amendment: Amendment, evidence: Evidence) -> RunRepor
     """Return the report on a run."""
     access = amendment.access
     reports = evidence.reports
-    source = max(reports, key=lambda each: len(reports[each].history.checkpoints), default="")
+    source = _choose_history(reports, access)
     report = reports.get(source, PeerReport())
     peer_ids = {*access.invited, *access.blocked, *evidence.records, *report.work} - access.auxiliaries.keys()
     members = [_describe_member(each, amendment, evidence, report) for each in peer_ids]
@@ -247,18 +273,48 @@ def build_report(run: Run, amendment: Amendment, evidence: Evidence) -> RunRepor
         left_s=_estimate_left_s(run, amendment, progress, trainers) if work_per_s else None,
         members=tuple(members),
         servers=tuple(servers),
+        refused=_find_refused(amendment, evidence),
         history_of=source,
         history=replace(history, curve=curve),
     )
     attention = (
         *_check_run(found),
         *_check_loss(found.curve),
+        *_check_refused(found.refused, access),
         *describe_jumps(found.history, amendment),
         *_check_servers(found, evidence),
         *_check_members(found, run),
         *_check_versions(found, amendment, evidence),
     )
     return replace(found, attention=attention)
+
+
+def _choose_history(reports: Mapping[str, PeerReport], access: AccessList) -> str:
+    """Return the server with the most checkpoints, or else the first member that has any."""
+    counts = {peer_id: len(each.history.checkpoints) for peer_id, each in reports.items()}
+    return max(counts, key=lambda each: (counts[each] * (each in access.auxiliaries), counts[each] > 0), default="")
+
+
+def _find_refused(amendment: Amendment, evidence: Evidence) -> tuple[RefusedMember, ...]:
+    names = amendment.access.invited
+    witnessed: dict[str, dict[str, RefusedPartner]] = {}
+    for witness, report in evidence.reports.items():
+        for each in report.history.refused:
+            if each.generation == amendment.generation:
+                witnessed.setdefault(each.peer_id, {})[names.get(witness) or witness[:8] or "this home"] = each
+    found = [
+        RefusedMember(
+            peer_id=peer_id,
+            name=names.get(peer_id) or peer_id,
+            by=tuple(sorted(entries)),
+            reasons=tuple(sorted({each.reason for each in entries.values()})),
+            first_round=min(each.first_round for each in entries.values()),
+            last_round=max(each.last_round for each in entries.values()),
+            age_s=max(0.0, evidence.now_s - max(each.time_s for each in entries.values())),
+        )
+        for peer_id, entries in witnessed.items()
+    ]
+    return tuple(sorted(found, key=lambda each: (each.first_round, each.name)))
 
 
 def _describe_member(peer_id: str, amendment: Amendment, evidence: Evidence, report: PeerReport) -> MemberReport:
@@ -353,6 +409,15 @@ def _check_loss(curve: Sequence[CurvePoint]) -> Iterator[str]:
         best = min(losses, key=lambda each: each.loss)
         if losses[-1].loss > with_margin(best.loss, SPIKE):
             yield f"the loss has risen from {best.loss:.4f} at round {best.round:,} to {losses[-1].loss:.4f}"
+
+
+def _check_refused(refused: Sequence[RefusedMember], access: AccessList) -> Iterator[str]:
+    """Name the earliest member first, because those whose weights it has damaged are then refused too."""
+    if recent := [each for each in refused if each.age_s < REFUSED_S and each.peer_id not in access.blocked]:
+        first, *others = recent
+        later = f"; later also those with {list_names([each.name for each in others])}" if others else ""
+        witnesses = list_names(list(first.by))
+        yield f"exchanges with {first.name} have been refused by {witnesses} since round {first.first_round:,}{later}"
 
 
 def _check_servers(report: RunReport, evidence: Evidence) -> Iterator[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from peer.monitoring.run_report import MemberReport, RunReport, ServerReport, list_names
+from peer.monitoring.run_report import MemberReport, RefusedMember, RunReport, ServerReport, list_names
 from peer.replica.checkpoints.choice import CHECKPOINT_COLUMNS, checkpoint_rows
 from peer.replica.checkpoints.history import CurvePoint
 from peer.run.access import ORGANIZER, AccessList
@@ -25,6 +25,13 @@ _STATES = {
     "unconfirmed": "Training has ended without a confirmed model.",
     "finished": "The run has ended on one model.",
     "offline": "No peer is online, so these figures may be outdated.",
+}
+
+_REASONS = {
+    "far": "its weights are far from the others'",
+    "frozen": "its weights do not change",
+    "harmful": "its deltas raise the loss",
+    "invalid": "it sends invalid data",
 }
 
 
@@ -73,6 +80,11 @@ def describe_run(report: RunReport, access: AccessList) -> Screen:
             "Servers",
             ("server", "address", "status", "round", "version", "free disk", "load", "alarms"),
             list(map(_server_row, report.servers)),
+        ),
+        Table(
+            "Refused exchanges",
+            ("with", "refused by", "from round", "to round", "reason"),
+            list(map(_refused_row, report.refused[:MAX_MEMBERS])),
         ),
         Table(f"Checkpoints of {holder}", CHECKPOINT_COLUMNS, checkpoint_rows(report.history, access)),
     ]
@@ -142,6 +154,11 @@ def _member_row(member: MemberReport, total: int) -> tuple[str, ...]:
         throughput(member.work_per_s) if member.work_per_s else "-",
         ", ".join(member.alarms) or "-",
     )
+
+
+def _refused_row(member: RefusedMember) -> tuple[str, ...]:
+    reasons = ", ".join(_REASONS.get(each, each) for each in member.reasons)
+    return member.name, list_names(list(member.by)), f"{member.first_round:,}", f"{member.last_round:,}", reasons
 
 
 def _server_row(server: ServerReport) -> tuple[str, ...]:

@@ -37,11 +37,11 @@ class Components:
         self.checkpoints = Checkpointer(home.path, run.run_id, events, max_bytes, lost=lambda: home.lease.lost)
         self.checkpoints.keeps_history = replica.is_auxiliary
         self.checkpoints.is_abandoned = lambda generation, round: members.amendment.has_abandoned(generation, round)
-        self.history = HistoryRecorder(members, replica, home)
+        self.averager = Averager(config.bandwidth, members, replica, events, _block_advice(home, run))
+        self.history = HistoryRecorder(members, replica, self.averager.gate, home)
         validator.find_turn = lambda: find_turn(
             members.peer_id, replica.state.validation, self.history.others_losses, validator.dataset
         )
-        self.averager = Averager(config.bandwidth, members, replica, events, _block_advice(home, run))
         self.state_server = StateServer(replica, members, home.path)
         self.averager.account.is_serving_state = lambda: bool(self.state_server.remote_streams)
         self.replacer = StateReplacer(validator, home, events.write, self.checkpoints, self.averager.suspend)

@@ -1,4 +1,7 @@
-"""Record the losses that the members measure, and jumps in their counts (see `peer.replica.checkpoints.history`)."""
+"""Record the losses that the members measure, jumps in their counts, and which of them keep being refused.
+
+See `peer.replica.checkpoints.history`.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +11,13 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 
+from peer.averaging.gate import Gate
 from peer.membership.count_audit import CountAudit, Delay, Excess
 from peer.membership.member_list import MemberList
 from peer.membership.work_counter import MAX_ENTRIES
 from peer.net.records.summary import StateSummary, check_lag, check_partner
 from peer.progress.validation import Validation
-from peer.replica.checkpoints.history import MAX_JUMPS, CountJump, CurvePoint, Observations
+from peer.replica.checkpoints.history import MAX_JUMPS, MAX_REFUSED, CountJump, CurvePoint, Observations, RefusedPartner
 from peer.replica.replica import Replica
 from peer.system.home import Home
 from peer.system.tasks import run_to_completion
@@ -28,7 +32,8 @@ class HistoryRecorder:
         others_losses: The latest loss of each other member that is online with this peer's model.
     """
 
-    def __init__(self, members: MemberList, replica: Replica, home: Home) -> None:
+    def __init__(self, members: MemberList, replica: Replica, gate: Gate, home: Home) -> None:
+        self._gate = gate
         self._members = members
         self._replica = replica
         self._home = home
@@ -75,6 +80,7 @@ class HistoryRecorder:
         if own.weights == "trained":
             self._record_loss(own, revision)
             self._audit_count(own)
+            self._record_refusals(own)
         if self._observed != self._saved:
             self._changed.set()
 
@@ -103,6 +109,19 @@ class HistoryRecorder:
         if (own.generation, validation.round, dataset) not in recent:
             point = CurvePoint(self._members.now(), own.generation, holders[peer_id].tokens, peer_id, validation)
             self._observed = self._observed.with_point(point)
+
+    def _record_refusals(self, own: StateSummary) -> None:
+        """Keep one entry for each member and generation, from the first round in which it was refused."""
+        entries = {(each.generation, each.peer_id): each for each in self._observed.refused}
+        partners = {each.peer_id for each in self._members.live if each.summary.generation == own.generation}
+        for peer_id, (reason, first, last) in self._gate.list_refused().items():
+            known = entries.get((own.generation, peer_id))
+            # The gate learns of a rollback only with the next exchange, so its rounds may be those from before.
+            if peer_id in partners and last <= own.round and not (known and known.last_round == last):
+                first = known.first_round if known else first
+                entry = RefusedPartner(self._members.now(), own.generation, peer_id, reason, first, last)
+                entries[own.generation, peer_id] = entry
+        self._observed = replace(self._observed, refused=tuple(entries.values())[-MAX_REFUSED:])
 
     def _audit_count(self, own: StateSummary) -> None:
         members = self._members

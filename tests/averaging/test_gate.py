@@ -162,3 +162,21 @@ def test_a_step_that_ends_several_rounds_does_not_make_the_weights_frozen() -> N
         gate.record_movement(view.checksum, 0.1)
         found.append(gate.is_frozen(view.checksum))
     assert found == [False, False, True]
+
+
+@pytest.mark.parametrize(
+    ("rounds", "first_round"),
+    [
+        pytest.param(["...."] * 5 + ["x..."] * 12, 5, id="every fourth delta"),
+        pytest.param(["xxxx"] * 3 + ["...."] * 2 + ["x" + "." * 19] * 9, None, id="a return, and then chance"),
+        pytest.param(["x" + "." * 14] * 100, None, id="a few in every round"),
+        pytest.param(["xx"] * 10 + ["...."] * 20, None, id="recovered"),
+    ],
+)
+def test_only_a_partner_that_keeps_being_refused_is_listed(rounds: list[str], first_round: int | None) -> None:
+    gate = Gate(PartnerTable())
+    for round, outcomes in enumerate(rounds):
+        gate.advance(round, 0, set())
+        for outcome in outcomes:
+            gate.record_divergences("cy", {}, is_far=outcome == "x")
+    assert gate.list_refused() == ({"cy": ("far", first_round, len(rounds) - 1)} if first_round else {})

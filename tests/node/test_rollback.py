@@ -16,6 +16,8 @@ from torch import nn
 import peer
 from peer.auxiliary import mix
 from peer.errors import ConfigError
+from peer.membership.member_list import MemberList
+from peer.monitoring.run_report import RunReport, build_report, gather_evidence
 from peer.net.base import Network
 from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.organizing.rollback import roll_back
@@ -28,6 +30,7 @@ from peer.run.amendment_store import AmendmentStore
 from peer.simulation.virtual_runtime import VirtualProcess
 from peer.system import files, runtime
 from peer.system.home import Home
+from tests.statesync.fake_donor import start_client
 from tests.support.memory_swarm import MemorySwarm
 from tests.support.script import Script
 
@@ -44,9 +47,11 @@ class Member(Script):
 
     eval_s = 0.0
     step_s = STEP_S
+    start = 0.0
+    damage = 0.0
 
     def main(self) -> bool:
-        model = nn.ParameterDict({"w": nn.Parameter(torch.zeros(64))})
+        model = nn.ParameterDict({"w": nn.Parameter(torch.full((64,), self.start))})
 
         def eval_fn() -> float:
             runtime.sleep(self.eval_s)
@@ -57,6 +62,8 @@ class Member(Script):
         while not opt.finished:
             runtime.sleep(self.step_s)
             model["w"].grad = model["w"].detach() - 1
+            if self.damage:
+                model["w"].data += self.damage * torch.tensor([runtime.rng().gauss(0, 1) for _ in range(64)])
             opt.step()
         return opt.finish()
 
@@ -128,6 +135,14 @@ class Community(MemorySwarm):
         """Run `peer run rollback`."""
         session = MemorySession(self.run, self.laptop, say=self.messages.append, hub=self.hub)
         await VirtualProcess("laptop").start_thread(lambda: roll_back(session, name))
+
+    async def show(self) -> RunReport:
+        """Return what `peer run show` prints."""
+        store = AmendmentStore(self.run, self.laptop.amendment(self.run.run_id))
+        members = MemberList(await start_client(self.hub, "laptop"), self.run, store, is_client=True)
+        evidence = await gather_evidence(members)
+        await members.network.close()
+        return build_report(self.run, members.amendment, evidence)
 
     @property
     def history(self) -> RunHistory:
@@ -269,4 +284,27 @@ async def test_an_abandoned_checkpoint_is_marked_and_restored_only_by_its_name(t
     amendment = AmendmentStore(swarm.run, swarm.laptop.amendment(swarm.run.run_id)).current
     assert swarm.node(SERVER).replica.state.round == last.round
     assert not amendment.has_abandoned(last.generation, last.round)
+    await swarm.stop()
+
+
+@pytest.mark.slow
+async def test_the_screen_names_who_damages_the_weights_and_since_when(tmp_path: Path) -> None:
+    class Comparable(Member):
+        start = 2.0  # Distances from a model of zeros are not limited.
+
+    swarm = Community(tmp_path)
+    Server(swarm, SERVER, serve=True)
+    ann, _, eve = (Comparable(swarm, each) for each in (ANN, BEN, EVE))
+    await ann.reach(6)
+    assert not (await swarm.show()).refused
+    eve.damage = 1.0
+    await ann.reach(22)
+    await eve.stop()
+    report = await swarm.show()
+    (refused,) = report.refused
+    assert refused.peer_id == EVE and 5 <= refused.first_round <= 9 and len(refused.by) > 1
+    assert any(EVE in each for each in report.attention)
+    await swarm.roll_back(report.history.checkpoints[0].name)
+    await swarm.until(lambda: swarm.has_rolled_back(ANN))
+    assert not (await swarm.show()).refused
     await swarm.stop()

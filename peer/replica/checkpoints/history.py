@@ -1,4 +1,4 @@
-"""What a peer knows of a run's past: the checkpoints to which it could return, the loss, and doubts about the count.
+"""What a peer knows of a run's past: the checkpoints to which it could return, the loss, and doubts about members.
 
 The organizer reads this from a server or a member, and chooses a checkpoint by it (see `choice`). The checkpoints are
 described by their own files. The rest is in `Home.history`, which `peer.node.history_recorder` writes.
@@ -25,7 +25,7 @@ from peer.run.amendment import MAX_ROUNDS, Amendment
 from peer.system import formats
 from peer.system.home import Home
 
-MAX_POINTS, MAX_JUMPS, MAX_CHECKPOINTS = 512, 64, 64
+MAX_POINTS, MAX_JUMPS, MAX_REFUSED, MAX_CHECKPOINTS = 512, 64, 64, 64
 
 MAX_NAMED = 64
 """Number of members that are named for each checkpoint, besides those that are blocked or in doubt."""
@@ -60,6 +60,18 @@ class CountJump:
     peer_id: _PeerId
     clean_work: _Work
     work: _Work
+
+
+@dataclass(frozen=True)
+class RefusedPartner:
+    """A member whose exchanges this peer has kept refusing (see `Gate.list_refused`), most recently at `time_s`."""
+
+    time_s: _Time
+    generation: int
+    peer_id: _PeerId
+    reason: Annotated[str, Field(pattern="^[a-z-]{1,32}$")]
+    first_round: _Round
+    last_round: _Round
 
 
 @dataclass(frozen=True)
@@ -101,6 +113,7 @@ class RunHistory:
     checkpoints: Annotated[tuple[CheckpointSummary, ...], Field(max_length=MAX_CHECKPOINTS)] = ()
     curve: Annotated[tuple[CurvePoint, ...], Field(max_length=MAX_POINTS)] = ()
     jumps: Annotated[tuple[CountJump, ...], Field(max_length=MAX_JUMPS)] = ()
+    refused: Annotated[tuple[RefusedPartner, ...], Field(max_length=MAX_REFUSED)] = ()
 
     def after_rollbacks(self, amendment: Amendment) -> RunHistory:
         """Mark the checkpoints that the rollbacks have abandoned, and drop the losses of those models."""
@@ -125,6 +138,7 @@ class Observations:
     jumps: tuple[CountJump, ...] = ()
     peer_ids: tuple[str, ...] = ()
     speeds: dict[str, float] = field(default_factory=dict)
+    refused: tuple[RefusedPartner, ...] = ()
 
     @staticmethod
     def load(home: Home) -> Observations:
@@ -177,7 +191,7 @@ def read_history(home: Home, run_id: str, access: AccessList) -> RunHistory:
         if summary.name not in summaries:  # Copies of the same weights are listed once, as they were first saved.
             summaries[summary.name] = summary
             earlier.append(counter)
-    return RunHistory(tuple(summaries.values())[-MAX_CHECKPOINTS:], observed.curve, observed.jumps)
+    return RunHistory(tuple(summaries.values())[-MAX_CHECKPOINTS:], observed.curve, observed.jumps, observed.refused)
 
 
 def _read_counters(home: Home, run_id: str) -> list[tuple[CheckpointEntry, WorkCounter]]:
