@@ -92,7 +92,7 @@ class HistoryRecorder:
             if not (check_partner(own, member.summary) or check_lag(own, member.summary, limits.max_lag)):
                 holders[member.peer_id] = member.summary
         losses = {name: each.validation for name, each in holders.items() if each.validation}
-        new = {name: each for name, each in losses.items() if self._seen.get(name) != each}
+        new = {name: each for name, each in losses.items() if self._seen.get(name) != each and not each.is_private}
         new = {name: each for name, each in new.items() if limits.are_near(each.round, holders[name].round)}
         self._seen = losses
         self.others_losses = {name: each for name, each in losses.items() if name != self._members.peer_id}

@@ -15,6 +15,9 @@ best validation loss, the best validation loss is used as the baseline instead. 
 below it and has fallen further, the increase is sudden overfitting.
 """
 
+PRIVATE_PREFIX = "own-"
+"""Begins the `Validation.dataset` of a member that lacks the run's corpus, and validates on its own data instead."""
+
 
 def with_margin(loss: float, margin: float) -> float:
     """Add a relative margin to a loss and return the result.
@@ -38,3 +41,8 @@ class Validation:
     loss: float
     round: int
     dataset: str
+
+    @property
+    def is_private(self) -> bool:
+        """Whether the loss is on other data than the run's, and therefore no part of the run's history."""
+        return self.dataset.startswith(PRIVATE_PREFIX)

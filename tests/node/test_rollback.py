@@ -22,6 +22,7 @@ from peer.net.base import Network
 from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.organizing.rollback import roll_back
 from peer.organizing.session import Session
+from peer.progress.validation import PRIVATE_PREFIX
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.checkpoints.history import RunHistory, read_history
 from peer.run import organizer
@@ -49,6 +50,7 @@ class Member(Script):
     step_s = STEP_S
     start = 0.0
     damage = 0.0
+    dataset = "shared"
 
     def main(self) -> bool:
         model = nn.ParameterDict({"w": nn.Parameter(torch.full((64,), self.start))})
@@ -57,7 +59,7 @@ class Member(Script):
             runtime.sleep(self.eval_s)
             return loss_of(model["w"])
 
-        eval_fn.dataset = "shared"  # type: ignore[attr-defined]
+        eval_fn.dataset = self.dataset  # type: ignore[attr-defined]
         opt = peer.Optimizer(self.swarm, model, torch.optim.SGD(model.parameters(), lr=0.005), eval_fn=eval_fn)
         while not opt.finished:
             runtime.sleep(self.step_s)
@@ -308,3 +310,18 @@ async def test_the_screen_names_who_damages_the_weights_and_since_when(tmp_path:
     await swarm.until(lambda: swarm.has_rolled_back(ANN))
     assert not (await swarm.show()).refused
     await swarm.stop()
+
+
+async def test_a_loss_on_a_members_own_data_is_no_part_of_the_runs_history(tmp_path: Path) -> None:
+    class Outsider(Member):
+        dataset = f"{PRIVATE_PREFIX}text"
+
+    swarm = Community(tmp_path)
+    Outsider(swarm, BEN)
+    await Member(swarm, ANN).reach(4)
+    await swarm.stop()
+    assert swarm.events(BEN, "validation")
+    for name in (ANN, BEN):
+        history = read_history(Home(tmp_path / name), swarm.run.run_id, swarm.store.current.access)
+        assert {each.peer_id for each in history.curve} == {ANN}
+        assert {each.validation.dataset for each in history.checkpoints if each.validation} == {"shared"}

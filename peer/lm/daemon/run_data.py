@@ -68,10 +68,12 @@ class DataSources:
     Attributes:
         train: Sources to train on.
         corpus: The run's corpus, resolved to local paths. This tuple is empty if any part of the corpus is missing.
+        lacks_corpus: Whether that is the case, as opposed to a run without a corpus.
     """
 
     train: tuple[str, ...]
     corpus: tuple[str, ...]
+    lacks_corpus: bool = False
 
     @property
     def validation(self) -> tuple[str, ...]:
@@ -342,7 +344,7 @@ def select_data(config: Config, run: Manifest, phases: Sequence[DataPhase] | Non
                     f"{', '.join(restricted)} is not public, and your Hub token is used only for data that you name"
                 )
             raise MissingData(f"run {run.name} trains on {describe_corpus(run, phases)}, but {reason}", restricted)
-        return DataSources(own, ())
+        return DataSources(own, (), lacks_corpus=True)
     corpus = tuple(each.moved(paths[each.pin.fingerprint]) if each.pin else each.written for each in wanted)
     return DataSources(corpus if not own or _supplies(given, source.parse(corpus)) else own, corpus)
 

@@ -127,7 +127,8 @@ def set_up_validation(run: Manifest, trainer: Trainer, loader: SourceLoader, dat
         sources = reader if data.validation == data.train else loader.open(data.validation)
         return _validation_windows(sources, loader.length)
 
-    return ValidationSet(trainer, read, min_sequences=_count_sequences(loader.length) if run.is_pretrained else 0)
+    min_sequences = _count_sequences(loader.length) if run.is_pretrained else 0
+    return ValidationSet(trainer, read, min_sequences=min_sequences, is_private=data.lacks_corpus)
 
 
 def _validation_loader(run: Manifest, loader: SourceLoader, data: DataSources) -> SourceLoader:

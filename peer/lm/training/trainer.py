@@ -24,6 +24,7 @@ from peer.lm.models.causal_lm import trained_parameters
 from peer.lm.models.packing import count_labels
 from peer.lm.training.gradient_accumulation import GradientAccumulator
 from peer.lm.training.placement import PartwiseOptimizer, Placement
+from peer.progress.validation import PRIVATE_PREFIX
 from peer.replica.state import is_out_of_memory
 from peer.system import runtime
 
@@ -231,11 +232,18 @@ class ValidationSet:
             `Unreachable`.
         retry_s: Minimum time between two read attempts, in seconds.
         min_sequences: With fewer sequences, the set `is_advisory`.
+        is_private: Whether the set stands in for that of the run (see `Validation.is_private`).
     """
 
     def __init__(
-        self, trainer: Trainer, read: Callable[[], Ints], retry_s: float = RETRY_S, min_sequences: int = 0
+        self,
+        trainer: Trainer,
+        read: Callable[[], Ints],
+        retry_s: float = RETRY_S,
+        min_sequences: int = 0,
+        is_private: bool = False,
     ) -> None:
+        self._prefix = PRIVATE_PREFIX if is_private else ""
         self._min_sequences = min_sequences
         self._trainer = trainer
         self._read = read
@@ -253,7 +261,9 @@ class ValidationSet:
     def dataset(self) -> str:
         """Hash of the validation set, or an empty string if the set is not available yet."""
         windows = self.windows()
-        return "" if windows is None else hashlib.sha256(windows.astype("<i8").tobytes()).hexdigest()[:16]
+        if windows is None:
+            return ""
+        return self._prefix + hashlib.sha256(windows.astype("<i8").tobytes()).hexdigest()[:16]
 
     @property
     def is_advisory(self) -> bool:

@@ -173,6 +173,8 @@ def read_history(home: Home, run_id: str, access: AccessList) -> RunHistory:
     for entry, counter in _read_counters(home, run_id):
         # After a rollback or a replacement, the previous checkpoint holds work that this one lacks.
         parent = next((each for each in reversed(earlier) if _descends(counter, each)), WorkCounter())
+        if entry.validation and entry.validation.is_private:
+            entry = replace(entry, validation=None, measured=False)
         work = counter.work_by_peer(peer_ids)
         jumps = [each for each in observed.jumps if each.generation == entry.generation]
         suspects = {each.peer_id for each in jumps if work.get(each.peer_id, 0) > each.clean_work}

@@ -71,6 +71,9 @@ def test_copies_of_any_phase_follow_the_run_and_own_data_stays(run: Manifest) ->
         trained_on(run, "old.txt", name="ann") == trained_on(run, "new.txt", "old.txt") == ["old.txt@0.25", "new.txt"]
     )
     assert trained_on(run, "own.txt") == ["own.txt"]
+    for data, lacks_corpus in [(("own.txt",), True), (("own.txt", "old.txt", "new.txt"), False)]:
+        config = Config(home=Path("ben"), data=data)
+        assert select_data(config, run, stored(run).current.phases).lacks_corpus == lacks_corpus
     with pytest.raises(MissingData, match=r"new\.txt"):
         trained_on(run, "old.txt")  # new.txt is in the working directory, but has not been given
     amend("--data", "moby-dick")
