@@ -33,6 +33,10 @@ LOADING_S = 300.0
 
 POLL_S = 2.0
 SUMMARY = "Rollback ordered"
+AT_THE_END = (
+    "The run ends at this checkpoint, and is unconfirmed until its members have agreed on it. Ask them to run: peer "
+    "join --serve. To train on instead: peer run amend --duration TIME"
+)
 
 logger = logging.getLogger(__name__)
 
@@ -86,6 +90,8 @@ def roll_back(
         with activity(f"waiting for {who} to load checkpoint {chosen.name}"):
             await deliver_order(members, holder.member)
         session.say(f"Checkpoint {chosen.name} has been loaded by {who}. Nobody else trains before downloading it.")
+        if run.has_ended(new, chosen.round, chosen.tokens):
+            session.say(AT_THE_END)
         return True
 
     def order_from_home(old: Amendment, connected: Sequence[Member]) -> Amendment:

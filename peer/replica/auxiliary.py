@@ -28,6 +28,7 @@ from peer.replica.outer_rule import OUTER_STEPS_PER_LAG
 from peer.replica.outer_step import local_update_norm, outer_step
 from peer.replica.replica import Replica, RoundStats, WeightDelta
 from peer.replica.state import State, copy_tensors
+from peer.run.amendment import Amendment
 from peer.run.definition import Run
 
 WEIGHT_RATIO, MIN_SHARE = 4.0, 1 / 2
@@ -168,6 +169,12 @@ class AuxiliaryReplica(Replica):
             self.conclusion.reopen()
         elif (before.round, before.stage) != (clock.round, self.stage):
             self._notify()
+
+    def amend(self, amendment: Amendment) -> None:
+        """Apply the organizer's changes. After an extension or a rollback, the members' loops have not ended."""
+        if self.clock.stage is Stage.ENDED or amendment.generation > self.clock.amendment.generation:
+            self.clock.set_following(False)
+        super().amend(amendment)
 
     def add_delta(self, delta: WeightDelta, factor: float) -> None:
         """Add `delta`, scaled by `factor`, to the weights."""

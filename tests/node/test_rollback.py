@@ -20,7 +20,7 @@ from peer.membership.member_list import MemberList
 from peer.monitoring.run_report import RunReport, build_report, gather_evidence
 from peer.net.base import Network
 from peer.net.memory_network import MemoryHub, MemoryNetwork
-from peer.organizing.rollback import roll_back
+from peer.organizing.rollback import AT_THE_END, roll_back
 from peer.organizing.session import Session
 from peer.progress.validation import PRIVATE_PREFIX
 from peer.replica.checkpoints import checkpoint, checkpoint_list
@@ -325,3 +325,22 @@ async def test_a_loss_on_a_members_own_data_is_no_part_of_the_runs_history(tmp_p
         history = read_history(Home(tmp_path / name), swarm.run.run_id, swarm.store.current.access)
         assert {each.peer_id for each in history.curve} == {ANN}
         assert {each.validation.dataset for each in history.checkpoints if each.validation} == {"shared"}
+
+
+async def test_a_server_waits_for_members_once_a_finished_run_is_rolled_back_and_extended(tmp_path: Path) -> None:
+    swarm = Community(tmp_path, rounds=4)
+    server = Server(swarm, SERVER, serve=True)
+    ann = Member(swarm, ANN)
+    await ann.reach(3)
+    await swarm.until(lambda: server.phase == "training")
+    assert await ann.result
+    await swarm.until(lambda: server.phase == "serving")
+    swarm.node(SERVER).replica.clock.set_following()  # as after a report from a member that has ended first
+    await swarm.roll_back(swarm.history.checkpoints[-1].name)
+    assert AT_THE_END in swarm.messages
+    swarm.store = AmendmentStore(swarm.run, swarm.laptop.amendment(swarm.run.run_id))
+    await swarm.publish(replace(swarm.draft, rounds=100))
+    await asyncio.sleep(6 * ROUND_S)
+    assert server.phase == "training"
+    await swarm.stop()
+    assert swarm.events(SERVER, "stop")[-1]["reason"] == "signal"
