@@ -46,6 +46,9 @@ MAX_IDLE_S = 24 * 3600.0
 SPARE_CHECKPOINTS = 2
 """A server needs attention once its disk has no room for this many more checkpoints."""
 
+THIS_HOME = ""
+"""Takes the place of a peer id for what the home's own files say."""
+
 OTHER_VERSION = "version"
 """The status of a server that awaits its upgrade, or that has another protocol than this machine."""
 
@@ -83,7 +86,8 @@ class MemberReport:
 
     Attributes:
         name: The name in its invitation, or an empty string.
-        status: "online", "offline", "invited" (never seen), or why it is excluded: "blocked" or "uninvited".
+        status: "online", "offline", "invited" (never seen), "unknown" (no peer has answered), or why it is excluded:
+            "blocked" or "uninvited".
         absent_s: Time since its last record, if it is not online.
         version: Its release.
         has_own_data: Whether it trains on other data than the run's.
@@ -161,7 +165,7 @@ class RunReport:
         work_per_s: The speed of all members that are online.
         left_s: The time until the end at that speed, or None while nobody trains.
         refused: Those who keep being refused, starting with the earliest.
-        history: The validation curve and the checkpoints of the peer `history_of`.
+        history: The validation curve and the checkpoints of the peer `history_of`, if any has answered.
     """
 
     run_id: str
@@ -178,7 +182,7 @@ class RunReport:
     members: tuple[MemberReport, ...]
     servers: tuple[ServerReport, ...]
     refused: tuple[RefusedMember, ...]
-    history_of: str
+    history_of: str | None
     history: RunHistory
 
     @property
@@ -274,7 +278,7 @@ def build_report(run: Run, amendment: Amendment, evidence: Evidence) -> RunRepor
         members=tuple(members),
         servers=tuple(servers),
         refused=_find_refused(amendment, evidence),
-        history_of=source,
+        history_of=source if reports else None,
         history=replace(history, curve=curve),
     )
     attention = (
@@ -322,7 +326,8 @@ def _describe_member(peer_id: str, amendment: Amendment, evidence: Evidence, rep
     record = evidence.records.get(peer_id)
     is_online = evidence.is_online(peer_id)
     work = report.work.get(peer_id, 0) if report.work or record is None else record.claims.work
-    status = "offline" if record or work else "invited"
+    status = "invited" if evidence.reports.keys() - {THIS_HOME} else "unknown"
+    status = "offline" if record or work else status
     status = "online" if is_online else status
     name = amendment.access.invited.get(peer_id, "")
     member = MemberReport(peer_id, name, refusal.reason if refusal else status, work=work)

@@ -62,18 +62,19 @@ class Screen:
 def describe_run(report: RunReport, access: AccessList) -> Screen:
     """Return the screen of a report."""
     curve = report.curve
-    seen = [each for each in report.members if each.status != "invited"]
+    seen = [each for each in report.members if each.status not in ("invited", "unknown")]
     lines = {
         "state": f"{report.state}. {_STATES[report.state]}",
         "progress": _describe_progress(report),
         "terms": report.terms,
-        "validation": _describe_curve(curve),
+        "validation": "not known" if report.history_of is None else _describe_curve(curve),
         "members": _count_members(report.members),
     }
     total = sum(each.work for each in seen)
     columns = ("member", "status", "round", "version", "data", report.unit, "of total", f"{report.unit}/s", "alarms")
     more = f" (the first {MAX_MEMBERS} of {len(seen):,})" if len(seen) > MAX_MEMBERS else ""
-    holder = access.invited.get(report.history_of, report.history_of[:8] or "this home")
+    source = report.history_of or ""
+    holder = access.invited.get(source, source[:8] or "this home")
     tables = [
         Table(f"Members{more}", columns, [_member_row(each, total) for each in seen[:MAX_MEMBERS]]),
         Table(
@@ -138,7 +139,10 @@ def _draw_curve(curve: Sequence[CurvePoint]) -> str:
 def _count_members(members: Sequence[MemberReport]) -> str:
     online, offline = (sum(each.status == status for each in members) for status in ("online", "offline"))
     unseen = [each.name for each in members if each.status == "invited" and each.name != ORGANIZER]
-    return f"{online:,} online, {offline:,} offline" + (f"; not seen yet: {list_names(unseen)}" if unseen else "")
+    unknown = [each.label for each in members if each.status == "unknown" and each.name != ORGANIZER]
+    lists = {"not seen yet": unseen, "not known": unknown}
+    notes = [f"{label}: {list_names(names)}" for label, names in lists.items() if names]
+    return "; ".join([f"{online:,} online, {offline:,} offline", *notes])
 
 
 def _member_row(member: MemberReport, total: int) -> tuple[str, ...]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from peer.membership.member_list import MemberList
-from peer.monitoring.run_report import Evidence, RunReport, build_report, gather_evidence
+from peer.monitoring.run_report import THIS_HOME, Evidence, RunReport, build_report, gather_evidence
 from peer.monitoring.status import read_status
 from peer.net.base import Network
 from peer.net.records.summary import StateSummary
@@ -16,9 +16,6 @@ from peer.replica.checkpoints import checkpoint_list
 from peer.replica.checkpoints.history import read_history
 from peer.run.amendment import Amendment
 from peer.system import runtime
-
-THIS_HOME = ""
-"""Takes the place of a peer id for what the home's own files say."""
 
 
 def report_on_run(session: Session) -> tuple[RunReport, Amendment]:

@@ -46,7 +46,7 @@ async def undo_intrusion(world: World) -> None:
         for row in checkpoint_rows(shown.history, members.amendment.access):
             world.history.note("organizer", "message", "  ".join(row))
         chosen = _find_last_clean(world, shown.history)
-        if not (chosen and await _order(world, network, evidence.records[shown.history_of], chosen)):
+        if not (chosen and await _order(world, network, evidence.records[shown.history_of or ""], chosen)):
             own = read_history(home, world.run.run_id, members.amendment.access)  # It has not met the intruders.
             await _order(world, network, None, own.checkpoints[-1])
     finally:

@@ -205,6 +205,13 @@ def test_the_curve_is_that_of_the_models_ancestors(fork: Fork, losses: list[floa
     assert any("5.4" in each for each in report.attention) == has_risen
 
 
+def test_without_an_answer_the_loss_and_the_members_are_not_known() -> None:
+    silent = build_report(RUN, Amendment(access=ACCESS), Evidence(NOW_S))
+    assert [[each.status for each in report.members] for report in (silent, report_of())] == [["unknown"], ["invited"]]
+    lines = dict(describe_run(silent, ACCESS).lines)
+    assert lines["validation"] == lines["progress"] != dict(describe_run(report_of(), ACCESS).lines)["validation"]
+
+
 def test_two_thousand_members_fit_on_a_screen() -> None:
     invited = {f"{number:032}": f"member {number}" for number in range(2000)}
     access = replace(ACCESS, invited=invited)

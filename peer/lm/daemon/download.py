@@ -208,10 +208,12 @@ def client_options(run: Manifest, config: SwarmConfig, home: Home | None) -> Cli
     """Return the network settings for downloading from a run's peers, with an invited identity if there is one."""
     bootstraps = list(config.bootstrap)
     identity = config.link.identity if config.link else None
+    has_server = False
     if home:
         access = AmendmentStore(run, home.amendment(run.run_id)).current.access
         bootstraps = known_bootstraps(home, [*bootstraps, *access.auxiliary_addresses])
+        has_server = bool(access.auxiliaries)  # If it is down, advice on the link's reach would mislead.
         if access.is_invitation_only and not identity:
             identity = Identity.load(home.path)
     limits = RateLimits(config.max_upload, config.max_download, relay_share=0.0)
-    return ClientOptions(bootstraps, limits, identity, secret=run.link().secret)
+    return ClientOptions(bootstraps, limits, identity, secret=run.link().secret, may_be_offline=has_server)

@@ -200,6 +200,12 @@ class WeightsFetcher:
                 f"run {self._run.run_id} has ended, but no peer sent its final model ({why}); ask {names} to serve it "
                 "with: peer join --serve"
             )
+        if (servers := amendment.access.auxiliary_addresses) and not self._failures:
+            where = " or ".join(each.partition("/p2p/")[0] for each in servers)
+            return Unreachable(
+                f"neither the server at {where} nor a member is online with the model of run {self._run.run_id}; "
+                "check that the server is running, or ask a member to run: peer join --serve"
+            )
         wanted = "weights that follow the latest rollback" if amendment.rollback else "its weights"
         return Unreachable(
             f"no peer of run {self._run.run_id} sent {wanted} ({why}); check the join link or --bootstrap. If the run "

@@ -228,6 +228,12 @@ async def test_missing_peers_are_an_error_with_the_reason() -> None:
         await fetch(hub)
 
 
+async def test_a_server_that_is_down_is_named() -> None:
+    amendment = Amendment(access=AccessList(auxiliaries={"s" * 32: "/dns/example.org/tcp/7700/p2p/K"}))
+    with pytest.raises(Unreachable, match=r"example\.org"):
+        await fetch(MemoryHub(), run=ORGANIZED, amendment=amendment)
+
+
 async def test_blocked_peers_are_not_asked_and_a_blocked_client_is_refused() -> None:
     hub = MemoryHub()
     ann, ben = await serve(hub, ORGANIZED, ann=honest(0), ben=honest(1))
