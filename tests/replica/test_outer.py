@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from peer.averaging.delta import MAX_BATCH
+from peer.lm.optim import INNER_OPTIMIZERS
 from peer.lm.optim.config import InnerConfig
 from peer.replica.outer_rule import (
     MAX_DIVERGENCE,
@@ -25,7 +26,7 @@ from peer.replica.outer_rule import (
     SwarmSpeeds,
     adapt,
 )
-from peer.replica.outer_step import local_update_norm, momentum_of, outer_step, reset_to_anchor
+from peer.replica.outer_step import local_update_norm, momentum_of, normalizes_updates, outer_step, reset_to_anchor
 from peer.replica.scratch import Scratch
 from peer.replica.state import State, Tensors
 from peer.run.definition import ExchangeConfig, OuterConfig
@@ -350,6 +351,12 @@ def test_the_settings_stay_within_their_limits(conditions: Conditions, before: O
 def test_explicit_settings_are_kept(conditions: Conditions) -> None:
     settings = adapt(OuterConfig(gain=3, lag_rounds=20), START, conditions)
     assert (settings.gain, settings.lag_steps) == (3, max(1, 20 * conditions.round_steps))
+
+
+@pytest.mark.parametrize("name", INNER_OPTIMIZERS)
+def test_the_daemons_optimizers_are_recognized_as_normalizing(name: str) -> None:
+    weights = {"h.0.weight": torch.zeros(64, 64, requires_grad=True), "h.0.bias": torch.zeros(64, requires_grad=True)}
+    assert normalizes_updates(InnerConfig(optimizer=name, lr=0.01).build(weights))
 
 
 def test_the_inner_momentum_is_found_in_any_optimizer() -> None:

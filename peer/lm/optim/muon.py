@@ -9,7 +9,7 @@ import torch
 
 from peer.lm.optim.adamw import adamw
 from peer.lm.optim.config import InnerConfig
-from peer.lm.optim.orthogonalization import as_tall, batch_by_shape, is_hidden_matrix, orthogonalize
+from peer.lm.optim.orthogonalization import STEPS, as_tall, batch_by_shape, is_hidden_matrix, orthogonalize
 from peer.lm.precision import matmul_dtype
 from peer.replica.state import Tensors
 
@@ -30,7 +30,9 @@ class Muon(torch.optim.Optimizer):
         matrices = {name: weight for name, weight in weights.items() if is_hidden_matrix(name, weight.shape)}
         self._adamw = adamw({name: weight for name, weight in weights.items() if name not in matrices}, inner)
         hidden = {"params": list(matrices.values()), "lr": inner.lr, "weight_decay": inner.weight_decay}
-        self.param_groups = [hidden | {"momentum": inner.momentum or MOMENTUM}, *self._adamw.param_groups]
+        # The outer rule recognizes Muon by the names of PyTorch's options (see `normalizes_updates`).
+        hidden |= {"momentum": inner.momentum or MOMENTUM, "ns_steps": STEPS}
+        self.param_groups = [hidden, *self._adamw.param_groups]
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
