@@ -282,6 +282,7 @@ class Ending:
             await self._compare_records()
             if self._is_overtaken:
                 return await self.reconsider()
+            await self.recognize_final_model()  # A peer that has confirmed this model no longer keeps this one waiting.
             now_s = runtime.monotonic()
             readers = len(set(self._server.readers))
             if readers or self._sync.is_busy:
