@@ -3,8 +3,9 @@
 
 The server and one member never restart. Of the others, one leaves and one arrives every minute: they stop or are killed
 in turn, and every third arrival is newly invited. The model is tiny and the rounds are short, so that a leak per round,
-exchange, checkpoint or member would show. All traffic stays on loopback. Requires Linux. Exits with 1 if memory, open
-files, threads or disk usage grow after the warm-up, if a command fails, or if a process outlives its daemon.
+exchange, checkpoint or member would show. The daemons are forked from a process that has imported torch, and their
+steps are padded by sleeping. All traffic stays on loopback. Requires Linux. Exits with 1 if memory, open files, threads
+or disk usage grow in the second half, if a command fails, or if a process outlives its daemon.
 """
 
 from __future__ import annotations
@@ -53,7 +54,10 @@ Row = dict[str, Any]
 
 @dataclass(frozen=True)
 class Resource:
-    """A key of the samples, and by how much its median may rise from the second quarter of the run to the last."""
+    """A key of the samples, and by how much its median may rise from the third quarter of the run to the last.
+
+    The first half is the warm-up, because the DHT's cache of verified records takes about 50 minutes to fill.
+    """
 
     key: str
     label: str
@@ -62,18 +66,20 @@ class Resource:
 
 
 RESOURCES = (
-    Resource("rss_bytes", "memory, MB", 1e6, 10.0),
-    Resource("files", "open files", 1, 4),
-    Resource("threads", "threads", 1, 4),
-    Resource("disk_bytes", "disk without the log, MB", 1e6, 0.5),
+    Resource("rss_bytes", "memory, MB", 1e6, 5.0),
+    Resource("files", "open files", 1, 2),
+    Resource("threads", "threads", 1, 2),
+    Resource("disk_bytes", "disk without the log, MB", 1e6, 0.25),
 )
 MAX_LOG_BYTES = event_log.KEPT_FILES * event_log.LIMIT_BYTES
 """The event log grows by design until it has been rotated often enough, so it is only held to its limit."""
 
+QUARTERS = ("first", "second", "third", "last")
 COLUMNS = {
     "home": ("home", ""),
     "resource": ("resource", ""),
-    "second quarter": ("second", ".1f"),
+    "first quarter": ("first", ".1f"),
+    "second": ("second", ".1f"),
     "third": ("third", ".1f"),
     "last": ("last", ".1f"),
     "peak": ("peak", ".1f"),
@@ -258,21 +264,37 @@ def measure(options: Namespace, folder: Path) -> Report:
         for resource in RESOURCES
     ]
     failures = [each["what"] for each in records if each["kind"] == "failure"]
+    failures += [] if records[-1]["kind"] == "end" else ["the run is not complete"]
     failures += [f"{row['home']} is not flat: {row['resource']}" for row in rows if row["growth"] > row["allowed"]]
-    return Report(
-        f"{samples[-1]['s'] / 60:.0f} minutes",
-        COLUMNS,
-        rows,
-        [str(Counter(each["kind"] for each in records))],
-        failures,
+    failures += ["a log has exceeded its limit"] if max(each["log_bytes"] for each in samples) > MAX_LOG_BYTES else []
+    arrivals = Counter(each["is_new"] for each in records if each["kind"] == "arrival")
+    departures = Counter(each["signal"] for each in records if each["kind"] == "departure")
+    notes = [
+        f"{arrivals[True]} members joined, {arrivals[False]} returned, "
+        f"{departures['SIGTERM']} stopped and {departures['SIGKILL']} were killed",
+        *(describe_work(folder / name) for name in (SERVER, STEADY)),
+        f"the daemons ran commit {records[0]['commit'][:8]}",
+    ]
+    title = f"A server and a member that run for {samples[-1]['s'] / 60:.0f} minutes while others come and go"
+    return Report(title, COLUMNS, rows, notes, failures)
+
+
+def describe_work(home: Path) -> str:
+    """Return how often a daemon has done the things that could leak, and the size of the log that says so."""
+    events = Counter(each["event"] for each in event_log.read(home / "events.jsonl"))
+    return (
+        f"{home.name}: {events['round']:,} rounds, {events['exchange']:,} exchanges, {events['checkpoint']:,} "
+        f"checkpoints; its log has {measure_disk(home)['log_bytes'] / 1e6:.1f} MB of at most {MAX_LOG_BYTES / 1e6:.0f}"
     )
 
 
 def summarize(name: str, resource: Resource, samples: list[Row]) -> Row:
-    """Return the median of a resource in each quarter of the run. The first quarter is the warm-up."""
+    """Return the median of a resource in each quarter of the run."""
     values = [each[resource.key] / resource.unit for each in samples]
-    second, third, last = (median(values[len(values) * n // 4 : len(values) * (n + 1) // 4]) for n in (1, 2, 3))
-    trend = {"second": second, "third": third, "last": last, "peak": max(values), "growth": last - second}
+    if len(values) < len(QUARTERS):
+        raise BenchmarkError("the run has too few samples; let it run for longer")
+    trend = {key: median(values[len(values) * n // 4 : len(values) * (n + 1) // 4]) for n, key in enumerate(QUARTERS)}
+    trend |= {"peak": max(values), "growth": trend["last"] - trend["third"]}
     return {"home": name, "resource": resource.label, **trend, "allowed": resource.max_growth}
 
 

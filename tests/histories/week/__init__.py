@@ -5,6 +5,7 @@
     task.py         a model whose weights show which steps it contains
     world.py        week → observations
     invariants.py   observations → violations, and the share of the donated time that is in the final model
+    month.py        a longer run, with two changes of data, an upgrade and a rollback
 
 Replay one seed with ``python -m tests.histories.week 3``, or check many with ``--seeds 0:20``.
 """
