@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from dataclasses import replace
 from pathlib import Path
 
@@ -151,3 +152,20 @@ async def test_a_donor_stays_for_a_member_that_measures_its_download_until_after
     assert ben.phase == "syncing"
     is_slow = False
     await assert_one_model(ann, ben)
+
+
+async def test_a_peer_whose_partner_confirms_its_model_and_leaves_reports_no_failure(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def wait_for_the_verdict() -> bool:
+        while summary(swarm, "ann").stage < Stage.UNCONFIRMED or not ben.events("state-sync"):
+            runtime.sleep(0.1)
+        return False
+
+    swarm = MemorySwarm(tmp_path, RUN)
+    ann, ben = Script(swarm, "ann"), Script(swarm, "ben")
+    await ben.reach(2)
+    ben.may_step = wait_for_the_verdict
+    ben.polls = True
+    await assert_one_model(ann, ben)
+    assert all(each.levelno < logging.WARNING for each in caplog.records)
