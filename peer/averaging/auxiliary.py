@@ -160,19 +160,14 @@ class AuxiliaryShare:
         self.diverted = 0.0
         self._replica = replica
         self._share = AMPLE_SHARE
-        self._uploads: deque[tuple[bool, float]] = deque(maxlen=RECENT_EXCHANGES)  # whether to an auxiliary peer; bytes
+        self._excess_bytes = 0.0  # what the auxiliary peers have recently received beyond their share
         self._neighbor_s: deque[float] = deque(maxlen=TIMED_EXCHANGES)
         self._windows: dict[str, SliceWindow] = {}  # of the auxiliary peers that have served this peer
 
     def is_due(self, pacer: Pacer) -> bool:
         """Return whether the auxiliary peers have received no more than their share of the recent upload."""
-        share = LIMITED_SHARE if pacer.is_upload_limited else AMPLE_SHARE
-        # The history is cleared when the share falls. Otherwise, the auxiliary peers would appear to have had far too
-        # much, and would get no exchanges for many rounds.
-        if share < self._share:
-            self._uploads.clear()
-        self._share = share
-        return sum((is_auxiliary - share) * size_bytes for is_auxiliary, size_bytes in self._uploads) <= 0
+        self._share = LIMITED_SHARE if pacer.is_upload_limited else AMPLE_SHARE
+        return self._excess_bytes <= 0
 
     def room(self, partner: str, held: int) -> float:
         """Return the number of slices that a new exchange with a partner may have, besides the `held` ones."""
@@ -195,7 +190,7 @@ class AuxiliaryShare:
             return
         self._neighbor_s.append(runtime.monotonic() - exchange.began_s)
         if shares_bandwidth:
-            self._uploads.append((False, exchange.bytes[0]))
+            self._record_upload(exchange.bytes[0], is_auxiliary=False)
             if exchange.role == "initiator" and self._windows:
                 self._record_offer(is_diverted=self._share == LIMITED_SHARE)
 
@@ -205,7 +200,7 @@ class AuxiliaryShare:
         A failed one counts with its planned size. Otherwise, an auxiliary peer that keeps failing would never use up
         its share, and would always be tried first.
         """
-        self._uploads.append((True, exchange.bytes[0] if exchange.applied else exchange.reserved_bytes))
+        self._record_upload(exchange.bytes[0] if exchange.applied else exchange.reserved_bytes, is_auxiliary=True)
         now_s = runtime.monotonic()
         seconds = now_s - exchange.began_s
         target_s = self._target_s(pacer)
@@ -224,6 +219,16 @@ class AuxiliaryShare:
         """
         neighbor_s = median_high(self._neighbor_s or [math.inf])
         return max(WORTH_RATIO * neighbor_s, pacer.sweep_s / 2, pacer.interval_s, self._replica.status.step_s)
+
+    def _record_upload(self, size_bytes: float, is_auxiliary: bool) -> None:
+        """Count an exchange, as in deficit round robin.
+
+        The excess is at most one exchange. A burst would otherwise be paid for with a pause of many rounds, in which
+        the auxiliary peer falls behind and has to download the model.
+        """
+        added_bytes = (is_auxiliary - self._share) * size_bytes
+        kept_bytes = self._excess_bytes * (1 - 1 / RECENT_EXCHANGES)
+        self._excess_bytes = added_bytes + (min(kept_bytes, 0.0) if is_auxiliary and size_bytes else kept_bytes)
 
     def _record_offer(self, is_diverted: bool) -> None:
         self.diverted += (is_diverted - self.diverted) / RECENT_EXCHANGES

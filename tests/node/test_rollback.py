@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from pathlib import Path
 from typing import TypeVar
 from unittest.mock import patch
@@ -228,10 +229,15 @@ async def test_a_server_saves_with_the_losses_that_members_measure_in_turns(tmp_
     assert all(each.validation for each in history.checkpoints) and not history.jumps
     measured = [each for each in checkpoint_list.entries(tmp_path / SERVER) if each.measured and each.round > 5]
     assert len(measured) >= 3
+    # Every tenth exchange of a member is with the server, which is one in 2.5 rounds.
+    rounds = [each["partner_round"] for each in swarm.events(SERVER, "exchange")]
+    gap = max(later - earlier for earlier, later in pairwise(rounds))
+    assert gap <= 3
     for entry in measured:
         true_loss = loss_of(checkpoint.read(entry.path, entry.run_id).state.weights["w"])
-        # The loss falls by a tenth per round. Measuring it and publishing the record take up to three rounds.
-        assert entry.validation and 0.9**3 < true_loss / entry.validation.loss < 1.05
+        # The loss falls by a tenth per round. Measuring it and publishing the record take up to three rounds,
+        # and the server's momentum carries it ahead by up to the time between two of its exchanges.
+        assert entry.validation and 0.9 ** (3 + gap) < true_loss / entry.validation.loss < 1.05
     await swarm.stop()
 
 
