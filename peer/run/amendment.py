@@ -158,10 +158,10 @@ class Amendment:
             return False
         ancestor = self.generation
         last_round = self.rollback.round
-        for fork in reversed(self.rollback.forks or ()):
-            if fork.generation == ancestor > generation:
-                ancestor = fork.parent
-                last_round = fork.round
+        for each in reversed(self.rollback.forks or ()):
+            if each.generation == ancestor > generation:
+                ancestor = each.parent
+                last_round = each.round
         return generation > ancestor or round > last_round
 
     def budget(self, manifest_tokens: int | None) -> int | None:

@@ -126,7 +126,7 @@ def test_fifty_members_get_one_identity_each_until_it_is_revoked() -> None:
     first = names[0]
     assert invite(first) == {first: ids[first]}
     listed = json.loads(show("--json", "--run", "a.toml"))["members"]
-    assert {each["name"]: each["peer_id"] for each in listed if each["status"] == "invited"}.items() >= ids.items()
+    assert {each["name"]: each["peer_id"] for each in listed if each["status"] == "unknown"}.items() >= ids.items()
     for _ in range(2):
         run("block", first, "--run", "a.toml")
     renewed = invite(first)[first]

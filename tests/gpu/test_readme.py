@@ -31,6 +31,7 @@ MENTIONED = {
     "peer run forecast": "peer run forecast --model gpt-125m --duration 1d",
     "peer join LINK --data FILE": "peer join peerloom:LINK --data chats.jsonl --home ben",
     "peer preview": "peer preview --init base --lora 16 --data chats.jsonl",
+    "peer exec python train.py": "peer exec python train.py",
 }
 """How the commands in the README's sentences are run."""
 
@@ -143,6 +144,6 @@ def test_the_library_script_trains_on_an_amd_card(tmp_path: Path) -> None:
     }
     with shell_on("amd", tmp_path) as shell:
         run_section(shell, "Wrap your own loop", stand_ins)
-        shell.run(Step("python train.py"))
+        shell.run(Step(MENTIONED["peer exec python train.py"]))
         assert re.search(r"Radeon.* in float16", shell.run(Step(MENTIONED["peer doctor"])))
         assert shell.events("my-net", "stop")[0]["reason"] == "finished"

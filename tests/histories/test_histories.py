@@ -29,7 +29,7 @@ from tests.histories.mutations import DISHONEST_MUTATIONS, MUTATIONS, Mutation, 
 from tests.histories.run import run_history
 from tests.histories.timeline import digest
 
-FAST_SEEDS = [1, 3, 8, 9, 10, 11, 16, 17, 22, 24, 29, 30, 36, 37, 45, 47, 100_002, 100_004, 300_004]
+FAST_SEEDS = [1, 3, 8, 9, 10, 11, 15, 16, 17, 22, 24, 29, 30, 36, 37, 45, 47, 100_002, 100_004, 300_004]
 """Together, these have every kind of fault, two intruders and an auxiliary peer. Most end with peers that can agree."""
 
 HONEST_SEEDS = range(300)

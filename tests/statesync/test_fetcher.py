@@ -308,7 +308,7 @@ async def test_a_restarted_joiner_keeps_the_blocks_that_are_still_valid(
         ben.state.round = 13 + MAX_GAP_LAGS * LAG
     elif change == "rollback":
         ben.state.generation = 7
-        joiner.replica.clock.amendment = Amendment(7, rollback=Rollback(7, 5, "0" * 64))
+        joiner.members.amendments.current = Amendment(7, rollback=Rollback(7, 5, "0" * 64))
     found = await joiner.fetch()
     expected = {"nothing": {"ann": BLOCKS}, "donor has left": {"ann": KEPT, "ben": BLOCKS - KEPT}}
     assert blocks_by_donor(found.state, ann, ben) == expected.get(change, {"ben": BLOCKS})

@@ -280,7 +280,11 @@ def test_new_bases_come_from_the_local_update_including_deltas() -> None:
     peer.replica.end_round()
     for name, old in before.items():
         new = peer.replica.inner_state["basis"][name]
-        assert span_distance(new, next_basis(as_wide(updates[name]), old)) < 0.1
+        # The outer steps have discounted the earlier inner steps, so the local update is not exactly their sum.
+        local_update = peer.replica.state.weights[name].detach() - peer.replica.state.anchor[name]
+        assert span_distance(new, next_basis(as_wide(local_update), old)) < 0.001
+        with_delta, without = (next_basis(as_wide(updates[name] - each), old) for each in (0.0, 0.001))
+        assert span_distance(new, with_delta) < span_distance(new, without)
         assert span_distance(new, old) > 0.1
     turn = peer.replica.inner_state["basis"][ATTENTION].mT @ before[ATTENTION]
     assert torch.allclose(peer.replica.inner_state["exp_avg"][ATTENTION], turn @ momentum, atol=1e-6)
