@@ -30,6 +30,9 @@ GOOD_PROGRESS = 0.5
 NOTICE_S = 20.0
 """Time in which two peers that can reach each other must have noticed each other."""
 
+MIN_WAIT_S = 60.0
+"""A peer that has finished must wait at least this long for a partner that is in the middle of a step."""
+
 TOGETHER_S = 3.0
 """Peers that start within this time from the beginning start together."""
 
@@ -300,6 +303,7 @@ def remaining_peers_agree(history: History) -> Iterator[Case]:
     if any(each.is_one_model and each not in members for each in apart):
         return  # The run has ended there first.
     agreeing = [life for life in stayed if not any(_has_kept_better(history, life, other) for other in stayed)]
+    agreeing = [life for life in agreeing if not any(_outlasts_the_wait(life, other) for other in stayed)]
     if len({*members, *apart}) < 2 * len(agreeing):
         for life in agreeing:
             is_settled = life.is_one_model or _awaits_more_work(history, life)
@@ -542,6 +546,16 @@ def _trains_on_unseen(life: Life, other: Life) -> bool:
     """
     steps_s = [at_s for at_s, _ in life.progress if at_s > other.ended_s - NOTICE_S]
     return other.has_ended_early and bool(steps_s) and steps_s[0] > other.ended_s
+
+
+def _outlasts_the_wait(life: Life, other: Life) -> bool:
+    """Return whether one step of a peer lasts from before another's last step until that one has given up and exited.
+
+    Only the training thread can vote, and nobody can tell such a step from a loop that hangs forever.
+    """
+    steps = pairwise(at_s for at_s, _ in life.progress)
+    has_waited = other.ended_s - other.trained_until_s >= MIN_WAIT_S
+    return has_waited and any(start_s <= other.trained_until_s and other.ended_s < end_s for start_s, end_s in steps)
 
 
 def _end_known_to(history: History, life: Life) -> tuple[object, ...]:
