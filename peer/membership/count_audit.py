@@ -36,12 +36,14 @@ class _Account:
 
     Attributes:
         clean_work: See `Excess`.
+        delay_work: The `Delay.work` at that time, by which the member's own count may have been ahead.
         excess: The excess, if there is one, and the lowest speed that would explain it.
     """
 
     work: int
     time_s: float
     clean_work: int
+    delay_work: int = 0
     excess: tuple[Excess, float] | None = None
 
 
@@ -98,9 +100,9 @@ class CountAudit:
         added = work - account.work
         elapsed_s = max(0.0, now_s - account.time_s)
         # Each of two partners may hold recent work that the other lacks.
-        min_speed = (added - 2 * delay.work) / max(1.0, elapsed_s + delay.seconds)
+        min_speed = (added - 2 * max(delay.work, account.delay_work)) / max(1.0, elapsed_s + delay.seconds)
         account.excess = (Excess(account.clean_work, work), min_speed) if min_speed > max_speed else None
         if added <= max_speed * elapsed_s:
             account.clean_work = work
             if has_arrived:
-                self._accounts[peer_id] = _Account(work, now_s, work)
+                self._accounts[peer_id] = _Account(work, now_s, work, delay.work)

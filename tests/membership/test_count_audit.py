@@ -48,6 +48,14 @@ def test_members_that_come_and_go_and_train_apart_are_never_in_doubt(count: int)
             assert not swarm.audit.excesses
 
 
+def test_work_that_was_under_way_in_a_large_swarm_is_not_doubted_when_that_has_shrunk() -> None:
+    counter = WorkCounter().add("ann", 105)
+    audit = CountAudit(counter, {"ann": 0.05}, 0.0)
+    audit.check(counter, ["ann"], {"ann": 440}, 30_000.0, Delay(DELAY_S, 600))  # The observer has just woken up.
+    audit.check(counter.add("ann", 340), ["ann"], {"ann": 445}, 30_100.0, Delay(DELAY_S, 60))
+    assert not audit.excesses
+
+
 @pytest.mark.parametrize("victim", ["eve", "ann"])
 def test_a_jump_is_noticed_with_the_last_count_that_was_explained(victim: str) -> None:
     swarm = Swarm({"ann": 10.0, "eve": 10.0})
