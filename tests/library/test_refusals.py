@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 import peer
+from peer.averaging.gate import FIRST_REFUSAL_ROUNDS
 from tests.support.learner import Learner, regression_loss
 from tests.support.letter_swarm import MAX_REFUSED, REFUSALS
 from tests.support.memory_swarm import MemorySwarm
@@ -163,7 +164,9 @@ def ascend_gradient(script: Learner, initial: Tensor) -> None:
 
 @pytest.mark.parametrize("fault", [send_nan, hold_garbage, return_to_stale_weights, freeze_weights, ascend_gradient])
 async def test_a_faulty_member_is_refused_and_named(tmp_path: Path, fault: Callable[[Learner, Tensor], None]) -> None:
-    swarm = MemorySwarm(tmp_path, replace(RUN, peers=5))
+    # A harmful partner is named at its second verdict, for which its first refusal must have run out.
+    rounds = RUN.rounds + FIRST_REFUSAL_ROUNDS * (fault is ascend_gradient)
+    swarm = MemorySwarm(tmp_path, replace(RUN, peers=5, rounds=rounds))
     *healthy, eve = (Learner(swarm, name) for name in (*NAMES[:4], "eve"))
     initial = flatten(eve.model)
     await eve.reach(1)
@@ -172,7 +175,7 @@ async def test_a_faulty_member_is_refused_and_named(tmp_path: Path, fault: Calla
 
     def watch() -> bool:
         strayed.update(each.name for each in healthy if each.node.averager.has_strayed)
-        return healthy[0].round >= RUN.rounds - 1
+        return healthy[0].round >= rounds - 1
 
     await swarm.until(watch)
     late = [event["partner"] for each in healthy for event in each.events("exchange") if event["round"] >= 10]
