@@ -52,7 +52,7 @@ from peer.replica.weights_view import WeightsView
 from peer.system import runtime
 from peer.system.error_alarm import ErrorAlarm
 from peer.system.event_log import EventLog
-from peer.system.tasks import background, task_group
+from peer.system.tasks import background, cleaning_up, task_group
 from peer.system.units import rate
 
 MIN_WAIT_S = 0.02
@@ -150,17 +150,15 @@ class Averager:
         """
         self._runner.is_leaving = False
         self._settlement.has_left = False
-        async with background(self._observer.run(self._observe)), task_group() as offers:
-            try:
-                while self._deltas.fault is None:
-                    if isinstance(partner := self._next_partner(), Member):
-                        offers.create_task(self.initiator.offer(partner))
-                        await asyncio.sleep(MIN_WAIT_S)
-                    else:
-                        await self._settlement.changed.wait(self._wait_s)
-                raise self._deltas.fault
-            finally:
-                await self._end_open_exchanges()
+        observing = background(self._observer.run(self._observe))
+        async with observing, task_group() as offers, cleaning_up(self._end_open_exchanges):
+            while self._deltas.fault is None:
+                if isinstance(partner := self._next_partner(), Member):
+                    offers.create_task(self.initiator.offer(partner))
+                    await asyncio.sleep(MIN_WAIT_S)
+                else:
+                    await self._settlement.changed.wait(self._wait_s)
+            raise self._deltas.fault
 
     async def answer_offer(self, stream: IncomingStream, offer: Offer) -> None:
         """Bring the buckets and the gate up to date, and let the responder answer an offer."""

@@ -58,7 +58,7 @@ from peer.system.cpu import release_freed_memory
 from peer.system.event_log import EventLog
 from peer.system.home import Home
 from peer.system.progress import activity
-from peer.system.tasks import Notifier, background, run_to_completion, run_until
+from peer.system.tasks import Notifier, background, cleaning_up, run_to_completion, run_until
 from peer.system.units import duration
 
 BOOTSTRAP_TIMEOUT_S = 30.0
@@ -242,16 +242,13 @@ class LifeCycle:
         parts = self._parts
         membership = self.members.run(self._find_position, lambda: parts.averager.claims)
         services = (parts.averager.run(), parts.state_server.run(), parts.offline_alarm.run(), parts.history.run())
-        try:
-            async with background(membership, *services, self._follow_swarm()):
-                try:
-                    return bool(await run_until(self._gate.closed, self._train_and_finish()))
-                finally:
-                    self._enter(Phase.LEAVING)
-                    for hook in self.pause_hooks:
-                        hook()
-        finally:
-            await run_to_completion(self._leave())
+        async with cleaning_up(self._leave), background(membership, *services, self._follow_swarm()):
+            try:
+                return bool(await run_until(self._gate.closed, self._train_and_finish()))
+            finally:
+                self._enter(Phase.LEAVING)
+                for hook in self.pause_hooks:
+                    hook()
 
     async def _train_and_finish(self) -> bool:
         """Return True once this peer has nothing left to do, or False if it needs other weights."""
@@ -316,7 +313,10 @@ class LifeCycle:
             await self.changed.wait_for(lambda: self._parts.replica.stage < Stage.UNCONFIRMED)
 
     async def _leave(self) -> None:
-        await asyncio.gather(self._save(), self._withdraw())
+        async def save_and_withdraw() -> None:
+            await asyncio.gather(self._save(), self._withdraw())
+
+        await run_to_completion(save_and_withdraw())
 
     async def _withdraw(self) -> None:
         """Publish a tombstone, and tell the user if an unfinished model goes offline with this peer."""

@@ -59,6 +59,7 @@ class RoundClock:
         self._state = state
         self._round_s = 0.0
         self._due_s = 0.0
+        self._stall_end_s = -math.inf
         self._others_rate: tuple[ProgressRate, float] | None = None
         self.resume()
 
@@ -137,6 +138,8 @@ class RoundClock:
     def count_step(self, work: int) -> float:
         """Record an inner step, and return its duration in seconds."""
         state, now_s = self._state, self.now()
+        if self.is_stalled:
+            self._stall_end_s = now_s
         seconds = now_s - self._stepped_s
         self._stepped_s = now_s
         state.step = state.step + 1
@@ -291,6 +294,11 @@ class RoundClock:
     def is_stalled(self) -> bool:
         """Whether the next step is overdue, for example because the training loop is evaluating or waiting for data."""
         return 0 < 2 * self.longest_step_s < self.now() - self._stepped_s - STALL_S and self.stage is Stage.TRAINING
+
+    @property
+    def since_stall_s(self) -> float:
+        """Time since the step that has ended the last stall, or infinity if there has been none."""
+        return self.now() - self._stall_end_s
 
     @property
     def completed(self) -> float:

@@ -179,9 +179,9 @@ class StateServer:
         """
         self.last_served_s[stream.peer_id] = runtime.monotonic()
         summary = self._replica.summary
-        # An auxiliary peer begins its round after its download, so its clock says nothing about the weights.
-        has_downloaded_work = self._replica.is_auxiliary and summary.tokens > 0
-        if summary.round == 0 and self._replica.clock.fraction < FIRST_ROUND and not has_downloaded_work:
+        # A checkpoint or a download brings work from before this peer's round began, of which its clock knows nothing.
+        has_loaded_work = self._replica.revision > 0 and summary.tokens > 0
+        if summary.round == 0 and self._replica.clock.fraction < FIRST_ROUND and not has_loaded_work:
             summary = replace(summary, weights="initial")
         await stream.send(Message(summary=summary.to_wire()), IDLE_TIMEOUT_S)
 

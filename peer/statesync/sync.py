@@ -35,6 +35,7 @@ from peer.statesync.swarm_view import Group, SwarmView, find_groups
 from peer.system import runtime
 from peer.system.event_log import EventLog
 from peer.system.home import Home
+from peer.system.tasks import cleaning_up
 from peer.system.units import counted
 
 MAX_DOWNLOADS = 6
@@ -442,13 +443,11 @@ class StateSync:
             self._log_decision(decision, candidate)
             return decision
 
-        try:
+        # Always delete the file. If this task is cancelled, the training thread may still adopt the tensors that are
+        # mapped from it, so a later download must not write to the same file.
+        async with cleaning_up(self.fetcher.delete):
             with self._replacer.suspend_exchanges():
                 decision = await replica.queue.run(consider)
-        finally:
-            # Always delete the file. If this task is cancelled, the training thread may still adopt the tensors that
-            # are mapped from it, so a later download must not write to the same file.
-            await self.fetcher.delete()
         if challenger is not None and view.has_strayed and decision.reason not in _OWN_FAULTS:
             self._straying.record(challenger.cause, decision)
         if group is not None and decision.replaces:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -62,6 +62,20 @@ async def run_to_completion(work: Coroutine[Any, Any, T]) -> T:
     if cancellation is not None:
         raise cancellation
     return result
+
+
+@asynccontextmanager
+async def cleaning_up(cleanup: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
+    """Await `cleanup` after a block. Unlike in a `finally` clause, a cancellation cannot replace the block's error."""
+    has_failed = False
+    try:
+        yield
+    except Exception:
+        has_failed = True
+        raise
+    finally:
+        with suppress(asyncio.CancelledError) if has_failed else nullcontext():
+            await cleanup()
 
 
 def start_service(work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

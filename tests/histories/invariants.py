@@ -339,10 +339,11 @@ def peers_in_contact_converge(history: History) -> Iterator[Case]:
 def silence_raises_an_alarm(history: History) -> Iterator[Case]:
     """A peer that has not exchanged for several rounds, although it can reach a training peer, says why.
 
-    A pause of its own training loop is no fault at first, and is then reported by the phase "stalled".
+    A pause of its own training loop is no fault at first, and is then reported by the phase "stalled". A peer ends a
+    round and applies deltas only between two steps, so its rounds last at least one step.
     """
-    limit_s = max(SILENT_S, SILENT_ROUNDS * history.plan.round_s)
     for life in history.lives:
+        limit_s = max(SILENT_S, SILENT_ROUNDS * max(history.plan.round_s, history.plan.peers[life.peer].step_s))
         exchanges = [time_s for time_s, _ in life.logged("exchange")]
         alarms = [time_s for time_s, _ in life.logged("alarm", what="no-exchanges")]
         stalls = [each for each in history.faults if isinstance(each, Stall) and each.peer == life.peer]
@@ -583,7 +584,17 @@ def _calm_s(history: History, life: Life) -> float:
     is_lasting = any(isinstance(each, Error | FullDisk) and each.duration_s == math.inf for each in faults)
     if is_lasting or history.plan.has_other_bases or history.unfinished or history.has_lost_its_model:
         return math.inf
-    return max([life.started_s if life.started_s > TOGETHER_S else 0.0, *(history.faults[each] for each in faults)])
+    arrival_s = _arrival_s(history, life)
+    return max([arrival_s if arrival_s > TOGETHER_S else 0.0, *(history.faults[each] for each in faults)])
+
+
+def _arrival_s(history: History, life: Life) -> float:
+    """Return when a peer can look for the others. Without a checkpoint, it first measures the loss before training.
+
+    That evaluation is the script's own code, like loading the model, and needs the weights that a download replaces.
+    """
+    is_evaluating = life.resumable is None and history.plan.validation != "none"
+    return life.started_s + is_evaluating * history.plan.machines[life.peer].eval_s
 
 
 def _rollback_s(history: History) -> float:

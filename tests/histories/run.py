@@ -127,10 +127,10 @@ async def _wait_until_finished(world: World) -> None:
 
 
 def _awaits_absent_swarm(machine: Machine) -> bool:
-    """Return whether a peer is waiting for a model that no running peer has."""
+    """Return whether a peer is waiting for a model that no running peer has trained or serves."""
     others = [each.process for each in machine.world.trainers if each.process is not None]
     return machine.home.joined.exists() and not any(
-        each.life.progress or not each.machine.home.joined.exists() for each in others
+        each.life.progress or each.machine.is_serving or not each.machine.home.joined.exists() for each in others
     )
 
 

@@ -23,6 +23,9 @@ FRIEND_ELEMENTS, FRIEND_OFFSET = 16, 1.8
 
 BUFFER = "running_var"
 
+LEAST_TRAINED = 1e-4
+"""A model counts as trained by at least this fraction of its norm. Float32 cannot resolve a few percent of less."""
+
 FEATURES, BATCH, NETWORK_LR = 8, 16, 0.005
 
 
@@ -107,8 +110,11 @@ class Task:
         Frozen parameters are included. If the relative distance between the buffers is larger, it is returned instead.
         """
         trained = max(min(_distance(each, self._initial(peer)) for peer in range(self.peers)) for each in (one, other))
+        norm = math.hypot(
+            *(float(each.detach().norm()) for name, each in one.items() if name not in (BUFFER, "frozen"))
+        )
         buffers = float(one[BUFFER].dist(other[BUFFER]) / one[BUFFER].norm()) if self.variance else 0.0
-        return max(_distance(one, other) / max(trained, 1e-3), buffers)
+        return max(_distance(one, other) / max(trained, LEAST_TRAINED * norm, 1e-3), buffers)
 
     def _measure_error(self, model: Model) -> float:
         errors = self._errors(model, self._optimum(None))

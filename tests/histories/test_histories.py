@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from peer.run.definition import Run
-from tests.histories.faults import KINDS, DhtCut, Error, Leave, LostDisk, Partition, RobustExport, StreamCut
+from peer.run.definition import ExchangeConfig, Run
+from tests.histories.faults import KINDS, DhtCut, Error, Leave, LostDisk, Partition, RobustExport, Stall, StreamCut
 from tests.histories.generate import (
     FIRST_AUXILIARY_SEED,
     FIRST_DISHONEST_SEED,
@@ -24,7 +24,7 @@ from tests.histories.generate import (
     generate_plain,
 )
 from tests.histories.intruder import Intrusion
-from tests.histories.invariants import INVARIANTS, Violation, check, find_applied
+from tests.histories.invariants import INVARIANTS, MAX_DIVERGENCE, Violation, check, find_applied
 from tests.histories.mutations import DISHONEST_MUTATIONS, MUTATIONS, Mutation, no_final_averaging, unseen_codec_error
 from tests.histories.run import run_history
 from tests.histories.timeline import digest
@@ -121,11 +121,79 @@ def test_the_invariants_hold_if_the_fastest_peer_takes_its_model_offline() -> No
     assert not check(history) and "warned_peers_report_no_second_model" in find_applied(history)
 
 
+@pytest.mark.parametrize(("steps", "eval_s"), [(7, 9.0), (None, 35.0)], ids=["a short loop", "the run"])
+def test_the_invariants_hold_if_a_peer_ends_during_the_first_evaluation_of_its_partner(
+    steps: int | None, eval_s: float
+) -> None:
+    plan = generate_plain(5)
+    first, second = (replace(each, start_s=0.0, max_steps=None, serve=False, step_s=1.0) for each in plan.peers[:2])
+    peers = (replace(first, max_steps=steps), replace(second, eval_s=eval_s, batch=100))
+    run = Run("history", rounds=3, round_seconds=10.0)
+    history = run_history(replace(plan, run=run, round_s=10.0, validation="shared", peers=peers, faults=()))
+    assert history.lives[0].ended_s < history.lives[1].logged("start")[0][0]
+    assert not check(history)
+
+
+def test_a_peer_that_evaluates_slowly_confirms_the_final_model_that_it_gets_after_losing_its_disk() -> None:
+    """Its only donor has resumed to serve that model, and has taken no step."""
+    plan = generate_plain(5)
+    ann, ben = (replace(each, start_s=0.0, max_steps=None, serve=False, step_s=1.0) for each in plan.peers[:2])
+    peers = replace(ann, eval_s=40.0), replace(ben, uses_link=True)
+    run = Run("history", rounds=3, round_seconds=10.0)
+    plan = replace(plan, run=run, round_s=10.0, has_organizer=True, validation="own", peers=peers)
+    history = run_history(replace(plan, faults=(LostDisk(0, 55.0, 200.0),)))
+    assert history.reunion_s < math.inf and "all_peers_agree_in_the_end" in find_applied(history)
+    assert not check(history)
+
+
+@pytest.mark.parametrize(("trained", "is_same"), [(2e-3, True), (0.1, False)])
+def test_large_weights_that_have_hardly_moved_may_differ_in_their_last_bits(trained: float, is_same: bool) -> None:
+    task = replace(generate_plain(5).task, norm=100.0, same_init=True, has_frozen=False, variance=0.0)
+    initial = {name: each.detach() for name, each in task.build_model(0).items()}
+    one, other = ({name: each + share * trained for name, each in initial.items()} for share in (1.0, 0.9))
+    assert (task.divergence(one, other) <= MAX_DIVERGENCE) == is_same
+
+
+def test_a_stop_signal_does_not_hide_the_error_with_which_a_peer_is_leaving() -> None:
+    """The peer waits for its step in order to save, and the signal arrives meanwhile."""
+    plan = generate_plain(5)
+    peers = tuple(replace(each, start_s=0.0, max_steps=None, serve=False, step_s=20.0) for each in plan.peers[:2])
+    run = Run("history", rounds=3, round_seconds=20.0)
+    faults = (Error(1, 22.0, 10.0, "publish"), Leave(1, 35.0, math.inf))
+    history = run_history(replace(plan, run=run, round_s=20.0, peers=peers, faults=faults))
+    assert history.lives[1].ending == "failed" and history.lives[1].logged("stop", saved=True)
+
+
+def test_a_joiner_gets_the_work_of_a_peer_that_has_just_resumed_in_the_first_round() -> None:
+    """That peer's round has only begun, as if its weights were still the initial ones."""
+    plan = generate_plain(5)
+    ann, ben = (replace(each, max_steps=None, serve=False, step_s=1.0) for each in plan.peers[:2])
+    peers = replace(ann, start_s=0.0), replace(ben, start_s=40.0)
+    run = Run("history", rounds=2, round_seconds=40.0)
+    history = run_history(replace(plan, run=run, round_s=40.0, peers=peers, faults=(Leave(0, 30.0, 5.0),)))
+    assert [bool(life.logged("start", how="caught-up")) for life in history.lives if life.peer == 1] == [True]
+    assert not check(history)
+
+
+def test_a_peer_whose_loop_has_stood_still_takes_over_the_work_of_its_only_partner() -> None:
+    """The stall has made the sweeps so long that all of that work could pass for being in transit."""
+    plan = generate_plain(5)
+    peers = tuple(replace(each, start_s=0.0, max_steps=None, serve=False, step_s=1.0) for each in plan.peers[:2])
+    run = Run("history", rounds=6, round_seconds=10.0, exchange=ExchangeConfig(per_round=2))
+    task = replace(plan.task, tensors=1, moving=1, noise=0.3)
+    history = run_history(replace(plan, run=run, round_s=10.0, task=task, peers=peers, faults=(Stall(1, 4.0, 16.0),)))
+    progress = history.lives[0].progress
+    reached = max(each for time_s, each in progress if time_s < 20)
+    assert min(each for time_s, each in progress if time_s >= 20) > 0.97 * reached
+    assert not check(history)
+
+
 @pytest.mark.slow
-def test_a_lasting_silence_has_an_alarm_and_the_lack_of_one_is_noticed() -> None:
+@pytest.mark.parametrize(("step_s", "rounds"), [(5.0, 9), (21.0, 16)], ids=["short steps", "steps outlast a round"])
+def test_a_lasting_silence_has_an_alarm_and_the_lack_of_one_is_noticed(step_s: float, rounds: int) -> None:
     plan = generate(8)
-    peers = tuple(replace(each, start_s=0.0, step_s=5.0, max_steps=None, serve=False) for each in plan.peers[:2])
-    run = Run("history", rounds=9, round_seconds=10.0)
+    peers = tuple(replace(each, start_s=0.0, step_s=step_s, max_steps=None, serve=False) for each in plan.peers[:2])
+    run = Run("history", rounds=rounds, round_seconds=10.0)
     plan = replace(plan, run=run, round_s=10.0, peers=peers, faults=(Error(1, 5.0, math.inf, "fft-memory"),))
     history = run_history(plan)
     assert not check(history) and "silence_raises_an_alarm" in find_applied(history)
