@@ -54,9 +54,6 @@ RECENT_EXCHANGES = 64
 TIMED_EXCHANGES = 8
 """Number of recent exchanges with neighbors with whose duration those with an auxiliary peer are compared."""
 
-WORTH_RATIO = 2.0
-"""An exchange with an auxiliary peer removes up to this many times as much noise as one with a neighbor."""
-
 MIN_WINDOW, MAX_GROWTH = 1 / 16, 4.0
 """The smallest `SliceWindow`, and the largest factor by which one grows while its slices are exchanged once."""
 
@@ -101,6 +98,10 @@ class WithAuxiliary(Policy):
 
     def __init__(self, share: AuxiliaryShare) -> None:
         self._share = share
+
+    def slices_to_reserve(self, count: int) -> int:
+        """Return `count`. The partner shares its slices among members, and may keep the offer waiting in a queue."""
+        return count
 
     def extend_offer(self, offer: Offer, replica: Replica, pacer: Pacer) -> None:
         """Offer the one-bit codec if the download bandwidth allows it, and add the values of a `Report`."""
@@ -203,7 +204,7 @@ class AuxiliaryShare:
         self._record_upload(exchange.bytes[0] if exchange.applied else exchange.reserved_bytes, is_auxiliary=True)
         now_s = runtime.monotonic()
         seconds = now_s - exchange.began_s
-        target_s = self._target_s(pacer)
+        target_s = self._target_s(pacer, exchange.pull)
         is_late = bool(exchange.slices) and seconds > target_s  # Also an unanswered offer holds slices.
         if (exchange.applied or is_late) and target_s < math.inf:
             window = self._windows.setdefault(exchange.partner, SliceWindow(pacer.slices))
@@ -212,13 +213,14 @@ class AuxiliaryShare:
         if exchange.applied:
             self._record_offer(is_diverted=False)
 
-    def _target_s(self, pacer: Pacer) -> float:
+    def _target_s(self, pacer: Pacer, pull: float) -> float:
         """Return for how long an exchange may hold its slices before a neighbor would make better use of them.
 
+        An exchange with a neighbor has a pull of 1/2, so one with a higher pull may take longer in proportion.
         Slices are not scarce while an exchange is shorter than half a sweep, the interval between offers, or a step.
         """
         neighbor_s = median_high(self._neighbor_s or [math.inf])
-        return max(WORTH_RATIO * neighbor_s, pacer.sweep_s / 2, pacer.interval_s, self._replica.status.step_s)
+        return max(max(1.0, 2 * pull) * neighbor_s, pacer.sweep_s / 2, pacer.interval_s, self._replica.status.step_s)
 
     def _record_upload(self, size_bytes: float, is_auxiliary: bool) -> None:
         """Count an exchange, as in deficit round robin.

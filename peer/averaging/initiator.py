@@ -28,9 +28,6 @@ from peer.net.wire.peer_pb2 import Abort, Answer, Message, Offer
 from peer.replica.replica import Replica
 from peer.system import runtime
 
-MIN_HELD_SLICES = 4
-"""Minimum number of slices that an unanswered offer reserves. Above that, it reserves twice as many as it asks for."""
-
 RELAY_RETRY_S = 20.0
 """Time for which a partner is not dialed if its relay is full or paused."""
 
@@ -113,7 +110,7 @@ class Initiator:
             return None
         # Only the first few free slices are reserved. If there are other peers, the offer nevertheless lists all free
         # slices, because the responder may be exchanging the reserved ones with a third peer.
-        exchange.slices = free[: max(2 * count, MIN_HELD_SLICES)]
+        exchange.slices = free[: exchange.policy.slices_to_reserve(count)]
         if exchange.policy.has_gradients:
             exchange.projections = self.runner.find_projections(exchange.partner, count)[: 2 * count]
         offer = Offer(

@@ -14,6 +14,9 @@ An exchange takes about 20 round trips, most of them in TCP slow start, so a pee
 concurrent exchanges to use its allowance. Otherwise, the token bucket keeps their number far below this limit.
 """
 
+MIN_RESERVED_SLICES = 4
+"""Minimum number of slices that an unanswered offer to a member reserves."""
+
 
 class Policy:
     """How one member averages with another.
@@ -41,6 +44,10 @@ class Policy:
     is_partner_paced = True
     is_partner_the_mean = False
     decodes_in_advance = False
+
+    def slices_to_reserve(self, count: int) -> int:
+        """Return the number of slices that an offer for `count` reserves. The partner may be using some of them."""
+        return max(2 * count, MIN_RESERVED_SLICES)
 
     def extend_offer(self, offer: Offer, replica: Replica, pacer: Pacer) -> None:
         """Set the fields of an offer that only this kind of partner reads."""

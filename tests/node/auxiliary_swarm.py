@@ -56,6 +56,7 @@ class AuxiliarySwarm(MemorySwarm):
 
     Attributes:
         initial: The value of the initial weights. At the optimum, the peers only add noise.
+        shape: The shape of the members' only trained tensor.
         inner: Creates the members' inner optimizer.
         gradients: Functions that replace the gradients of some peers.
     """
@@ -66,6 +67,7 @@ class AuxiliarySwarm(MemorySwarm):
         self.hub = MemoryHub(counts_headers=False)
         self.gradients: dict[str, Callable[[Tensor], Tensor]] = {}
         self.initial = 1.0
+        self.shape = SHAPE
         self.inner: Callable[..., torch.optim.Optimizer] = torch.optim.SGD
         self.upload = SWEEP_BITS / sweep_s
         self._latency_s = latency_s
@@ -111,7 +113,7 @@ class AuxiliarySwarm(MemorySwarm):
         _TimedScript(self, name, network=network, config=config).body = script
 
     def _train(self, name: str, swarm: peer.Swarm, frozen: bool) -> None:
-        model = nn.ParameterDict({"w": nn.Parameter(torch.full(SHAPE, self.initial))})
+        model = nn.ParameterDict({"w": nn.Parameter(torch.full(self.shape, self.initial))})
         if frozen:
             model["base"] = nn.Parameter(torch.arange(1.0, 9.0), requires_grad=False)
         weights = model["w"]
@@ -119,6 +121,6 @@ class AuxiliarySwarm(MemorySwarm):
         generator = torch.Generator().manual_seed(runtime.rng().getrandbits(63))
         while not optimizer.finished:
             runtime.sleep(STEP_S)
-            gradient = weights.detach() - 1 + torch.randn(SHAPE, generator=generator)
+            gradient = weights.detach() - 1 + torch.randn(self.shape, generator=generator)
             weights.grad = self.gradients[name](gradient) if name in self.gradients else gradient
             optimizer.step()

@@ -14,11 +14,12 @@ import pytest
 import torch
 
 from peer.averaging.auxiliary import AMPLE_SHARE, LIMITED_SHARE
+from peer.averaging.outcomes import ANSWER_S
 from peer.replica.auxiliary import auxiliary_weight
 from peer.run.definition import ExchangeConfig, OuterConfig
 from peer.simulation.virtual_runtime import run_virtual
 from peer.system import runtime
-from tests.node.auxiliary_swarm import RUN, SERVERS, AuxiliarySwarm
+from tests.node.auxiliary_swarm import RUN, SERVERS, STEP_S, AuxiliarySwarm
 
 SERVER, SECOND = SERVERS
 T = TypeVar("T")
@@ -349,6 +350,21 @@ def test_one_that_is_short_of_upload_slows_nobody_down_and_says_so(tmp_path: Pat
     options = {"run": replace(RUN, round_seconds=60.0), "latency_s": 0.02}
     slices = play(tmp_path / "without", without_server, **options)
     play(tmp_path / "with", with_server, **options)
+
+
+def test_an_offer_that_waits_in_its_queue_leaves_the_other_slices_to_the_neighbors(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        swarm.shape = (64, 128)  # four slices
+        first, second = swarm.start_members(2)
+        swarm.start_server()
+        await swarm.until(lambda: swarm.exchanges(first, SERVER) and swarm.exchanges(second, SERVER))
+        swarm.peers[SERVER].process.suspend()
+        since_s = runtime.monotonic() + 2 * STEP_S
+        await asyncio.sleep(ANSWER_S)
+        swarm.peers[SERVER].process.resume()
+        assert swarm.exchanges(first, second, since_s)
+
+    play(tmp_path, scenario)
 
 
 @pytest.mark.slow
