@@ -57,7 +57,11 @@ MIN_GAIN_EXPONENT = 0.25
 
 DIVERGENCE_PER_GAIN = 0.018
 MAX_DIVERGENCE = 0.2
-"""The target divergence is proportional to the gain, and rises to `MAX_DIVERGENCE` once the gain is at its limit."""
+"""The target divergence is proportional to the gain, and rises to `MAX_DIVERGENCE` once the gain is at its limit.
+
+Below that limit, it also follows the schedule. A decaying learning rate brings the peers closer together, and f would
+otherwise rise until they are as far apart as before.
+"""
 
 RESPONSE_PER_SWEEP = 0.25
 MIN_ERROR, MAX_ERROR = 0.25, 2.0
@@ -156,6 +160,7 @@ class Conditions:
         round_steps: Length of a round.
         run_steps: Length of the run.
         completed: The completed fraction of the run, from 0 to 1.
+        scheduled: The learning rate of the run's schedule, as a fraction of its peak.
         inner_momentum: Momentum factor (or β₁) of the inner optimizer.
         is_normalized: Whether the inner optimizer normalizes its updates, as Adam does.
         divergence: The median divergence from recent partners, or None if it has not been measured.
@@ -169,6 +174,7 @@ class Conditions:
     round_steps: float
     run_steps: float
     completed: float = 1.0
+    scheduled: float = 1.0
     inner_momentum: float = 0.0
     is_normalized: bool = False
     divergence: float | None = None
@@ -225,6 +231,7 @@ def adapt(config: OuterConfig, previous: OuterSettings, conditions: Conditions) 
     # The weight decay is multiplied by f A too, but should only grow with the square root of the swarm's work.
     size_decay = min(1.0, math.sqrt(speeds.total) / min(speeds.growth, max_step_scale))
     batch_scale = max(1.0, conditions.step_work / conditions.tuned_step_work) ** BATCH_EXPONENT
+    traded_divergence = min(MAX_DIVERGENCE, DIVERGENCE_PER_GAIN * gain * conditions.scheduled)
     return OuterSettings(
         gain=gain,
         lag_steps=lag_steps,
@@ -233,7 +240,7 @@ def adapt(config: OuterConfig, previous: OuterSettings, conditions: Conditions) 
         speed_scale=min(1.0, _idle_lag_steps(conditions) / OUTER_STEPS_PER_LAG),
         swarm_lr_scale=scale,
         max_step_scale=max_step_scale,
-        target_divergence=min(MAX_DIVERGENCE, DIVERGENCE_PER_GAIN * gain) if gain < max_gain else MAX_DIVERGENCE,
+        target_divergence=traded_divergence if gain < max_gain else MAX_DIVERGENCE,
     )
 
 

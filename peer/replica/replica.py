@@ -347,6 +347,7 @@ class Replica:
             round_steps=clock.round_steps,
             run_steps=clock.run_steps,
             completed=clock.completed,
+            scheduled=clock.lr_factor,
             inner_momentum=momentum_of(self.optimizer),
             is_normalized=normalizes_updates(self.optimizer),
             divergence=self._divergence,

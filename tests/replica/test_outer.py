@@ -244,6 +244,14 @@ def test_the_loop_first_trades_learning_rate_for_gain_and_then_holds_the_diverge
     assert 0.4 * scarce.lr_scale == pytest.approx(MAX_DIVERGENCE, rel=0.01)
 
 
+@pytest.mark.parametrize("scheduled", [0.5, 0.05])
+def test_the_loop_does_not_undo_the_decay_of_the_schedule(scheduled: float) -> None:
+    conditions = equal_peers(32, run_steps=1e6)
+    peak = settle(AUTO, conditions, 0.02)
+    decayed = settle(AUTO, replace(conditions, scheduled=scheduled), scheduled * 0.02, peak)
+    assert (decayed.lr_scale, decayed.gain) == pytest.approx((peak.lr_scale, peak.gain), rel=0.01)
+
+
 def test_a_lasting_divergence_leaves_the_steps_of_one_peer_and_is_forgotten_within_twenty_sweeps() -> None:
     conditions = equal_peers(32)
     braked = settle(AUTO, conditions, 100.0, sweeps=1000)
