@@ -25,6 +25,7 @@ ALGORITHMS = {
     "gasloc": "GASLoC as published. Peers average with one or two partners after each round (η = 0.8, γ = 0.7).",
     "diloco": "All-reduce of local updates after each round, with Nesterov momentum (η = 0.7, γ = 0.9).",
     "diloco-4bit": "DiLoCo with updates that are quantized to 4 bits.",
+    "diloco-2bit": "DiLoCo with updates that are quantized to 2 bits, and error feedback.",
     "dadam": "Decentralized Adam. Peers average their weights from the start of the round, without momentum.",
     "ddp": "Data-parallel training with an all-reduce of the gradients at every step.",
 }

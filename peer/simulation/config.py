@@ -80,6 +80,7 @@ SYNCHRONOUS = {
     "gasloc": SynchronousConfig(lr=0.8, momentum=0.7),
     "diloco": SynchronousConfig(lr=0.7, momentum=0.9),
     "diloco-4bit": SynchronousConfig(lr=0.7, momentum=0.9),
+    "diloco-2bit": SynchronousConfig(lr=0.7, momentum=0.9),
     "dadam": SynchronousConfig(),
     "ddp": SynchronousConfig(),
 }
@@ -127,7 +128,7 @@ class Experiment:
         if self.graph != "one-peer" and self.algorithm not in ("gasloc", "dadam"):
             raise ConfigError(f"graph only applies to gasloc and dadam; remove this setting for {self.algorithm}")
         if self.outer and self.outer.fragments and not (self.outer.overlap and self.algorithm.startswith("diloco")):
-            raise ConfigError("fragments only applies to diloco and diloco-4bit, together with overlap = true")
+            raise ConfigError("fragments only applies to the variants of diloco, together with overlap = true")
         if not 1 <= self.evaluations <= self.run.rounds:
             raise ConfigError(f"evaluations must be between 1 and {self.run.rounds}, but got {self.evaluations}")
         if self.non_iid and len(self.run.data.corpus) > 1:

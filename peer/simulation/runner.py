@@ -25,7 +25,6 @@ from peer.errors import ConfigError, PeerError
 from peer.lm.data import token_files
 from peer.lm.data.source import find_files
 from peer.lm.data.token_files import Corpus
-from peer.lm.models import causal_lm
 from peer.lm.training.evaluation import HeldOutComparison, mean_loss
 from peer.replica.auxiliary import auxiliary_weight
 from peer.run.forecast import Machine, estimate_speedup, total_weight, with_auxiliary, with_downloads
@@ -210,7 +209,7 @@ def check(experiment: Experiment) -> None:
         find_files(each)
     experiment.load_links()
     network_model.churn(experiment.churn or "0", experiment.peers, 1.0, 1, 0)
-    causal_lm.check_tokenizer_fits(run.config, run.load_tokenizer().vocabulary_size, run.data.sequence_length)
+    run.check_inputs_fit()
     run.build_on_meta()
 
 

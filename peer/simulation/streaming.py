@@ -30,12 +30,12 @@ class StreamingOuterOptimizer:
         self._index = -1  # of the fragment that is under way
         self._sent: dict[int, Tensor] = {}
 
-    def send(self, weights: Mapping[int, Tensor], reduce: Callable[[Tensor], Tensor]) -> None:
-        """Begin to average the next fragment. `reduce` combines local updates of shape (peers, size) into one."""
+    def send(self, weights: Mapping[int, Tensor], reduce: Callable[[Tensor, int], Tensor]) -> None:
+        """Begin to average the next fragment. `reduce` gets its local updates of shape (peers, size), and its index."""
         self._index = (self._index + 1) % len(self._fragments)
         self._sent = {peer: self._select(each).clone() for peer, each in weights.items()}
         fragment = self._fragments[self._index]
-        fragment.grad = reduce(torch.stack(list(self._sent.values())) - fragment)
+        fragment.grad = reduce(torch.stack(list(self._sent.values())) - fragment, self._index)
 
     def receive(self, weights: Mapping[int, Tensor]) -> None:
         """Take the outer step of the fragment that is under way, and update the peers' weights in place.

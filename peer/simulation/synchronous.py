@@ -5,7 +5,7 @@ itself. It then takes a step of SGD with Nesterov momentum from x_i, using −g_
 weights at the start of the round, and y denotes the weights after the inner steps:
 
     GASLoC       g_i = mean(y_j) − x_i                       arXiv 2606.11081, algorithm 1
-    DiLoCo       the same, over all peers                    optionally with 4 bits per value
+    DiLoCo       the same, over all peers                    optionally with 4 or 2 bits per value
     DAdam        g_i = mean(x_j) − x_i + (y_i − x_i)         decentralized Adam; no momentum by default
 
 Methods that average over all peers use the auxiliary peers of the links, if there are any, as parameter servers.
@@ -28,7 +28,7 @@ from torch.nn.utils import parameters_to_vector
 
 from peer.replica.replica import Replica
 from peer.replica.state import size_of
-from peer.simulation.compressed_updates import all_reduce_4bit
+from peer.simulation.compressed_updates import ErrorFeedback, all_reduce_4bit, quantized_bytes
 from peer.simulation.config import SYNCHRONOUS, Graph, SynchronousConfig
 from peer.simulation.network_model import allreduce_bytes
 from peer.simulation.streaming import StreamingOuterOptimizer
@@ -36,6 +36,12 @@ from peer.simulation.virtual_peers import VirtualPeer, World
 
 Neighborhood = tuple[int, ...]
 """Sorted indices of the peers in a neighborhood. A peer's neighborhood includes the peer itself."""
+
+BITS = {"diloco-4bit": 4, "diloco-2bit": 2}
+"""Bits per value of the algorithms that quantize their updates."""
+
+SERVER_RATIO = 4
+"""A parameter server returns this many times the bits that it receives, and at most 16 per value."""
 
 
 class OuterOptimizer:
@@ -129,6 +135,7 @@ class Synchronous:
         self._round_s = world.experiment.run.round_seconds
         self._message_bytes = message_bytes(self._algorithm, self._outer[0].start)
         self._unspent_s = dict.fromkeys(self.replicas, 0.0)
+        self._feedback = [ErrorFeedback() for _ in range(self._config.fragments or 1)]
         self._streaming: StreamingOuterOptimizer | None = None
         if self._config.fragments:
             self._streaming = StreamingOuterOptimizer(self._outer[0].start, self._config)
@@ -249,10 +256,13 @@ class Synchronous:
             self._outer[peer].load_weights(each)
         return weights
 
-    def _reduce(self, steps: Mapping[int, int], updates: Tensor) -> Tensor:
+    def _reduce(self, steps: Mapping[int, int], updates: Tensor, fragment: int = 0) -> Tensor:
         """Return the update that all peers share, given their local updates of shape (peers, size)."""
+        has_server = bool(self._world.links.auxiliaries)
         if self._algorithm == "diloco-4bit":
-            mean, _ = all_reduce_4bit(updates, has_server=bool(self._world.links.auxiliaries))
+            mean = all_reduce_4bit(updates, has_server)
+        elif self._algorithm == "diloco-2bit":
+            mean = self._feedback[fragment].all_reduce(list(steps), updates, has_server)
         else:
             mean = updates.mean(0)
         # Every step counts equally, and slow peers do not shorten the update.
@@ -287,12 +297,13 @@ class Synchronous:
         return sum(self._world.links.transfer_s(peer, other, size) for other in group if other != peer)
 
     def _collective_s(self, peers: Sequence[int]) -> float:
-        """Return the time in which all peers combine their messages. A parameter server returns 16 bits per value."""
+        """Return the time in which all peers combine their messages."""
         links = self._world.links
         fragments = self._config.fragments or 1
         size_bytes = self._message_bytes / fragments
         if links.auxiliaries:
-            return fragments * links.parameter_server_s(peers, size_bytes, self._world.model_bytes / 2 / fragments)
+            reply_bytes = min(SERVER_RATIO * size_bytes, self._world.model_bytes / 2 / fragments)
+            return fragments * links.parameter_server_s(peers, size_bytes, reply_bytes)
         return fragments * links.allreduce_s(peers, size_bytes)
 
     def _count_collective(self, peers: Sequence[int]) -> None:
@@ -307,7 +318,7 @@ class Synchronous:
 
 def message_bytes(algorithm: str, update: Tensor) -> float:
     """Return the size of a flat update as the algorithm sends it. It does not depend on the values."""
-    return all_reduce_4bit(update[None])[1] if algorithm == "diloco-4bit" else update.nbytes
+    return quantized_bytes(update.numel(), BITS[algorithm]) if algorithm in BITS else update.nbytes
 
 
 def _average_gradients(peers: Sequence[VirtualPeer]) -> None:

@@ -107,7 +107,7 @@ def test_streaming_diloco_applies_the_mean_update_of_each_fragment_one_period_la
 
 def test_a_peer_that_joins_while_a_fragment_is_under_way_gets_its_update() -> None:
     streaming = StreamingOuterOptimizer(torch.zeros(2), SynchronousConfig(overlap=True, fragments=2))
-    streaming.send({0: torch.tensor([2.0, 2.0]), 1: torch.tensor([4.0, 4.0])}, lambda updates: updates.mean(0))
+    streaming.send({0: torch.tensor([2.0, 2.0]), 1: torch.tensor([4.0, 4.0])}, lambda updates, _: updates.mean(0))
     online = {0: torch.tensor([2.5, 2.5]), 2: streaming.shared + 0.25}
     streaming.receive(online)
     assert [each.tolist() for each in online.values()] == [[3.5, 2.5], [3.25, 0.25]]
