@@ -84,6 +84,7 @@ def new(file: Path, data: tuple[str, ...], name: str | None, **flags: Any) -> No
     with _new_file(file) as text:
         home.create()
         run = plan_length(replace(config, data=data), run, run.data.corpus, home.cache)
+        run.check_inputs_fit()
         run = create_run(pin_corpus(run), home.path, config.invitation_only)
         replace(saved, fingerprints=saved.fingerprints | copies).save(home)
         written = run

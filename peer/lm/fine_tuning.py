@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -63,6 +65,7 @@ def define_fine_tuning(
     Raises:
         PeerError: If the model cannot be downloaded or loaded.
     """
+    check_adapter_base(init, base)
     run = plan_fine_tuning(init, model, rank, load_in_4bit, base).with_max_speed()
     folder = hub.local_folder(origin := base_model_of(init, base))
     if run.lora is None:
@@ -75,6 +78,20 @@ def define_fine_tuning(
         lora = run.lora if base and run.lora.base else lora
     lora = replace(lora, serve=choose_serving(Path(lora.base or origin), serve_base))
     return replace(run, lora=lora, init=None).check()
+
+
+def check_adapter_base(init: Path, base: Path | None) -> None:
+    """Raise `ConfigError` if an adapter from the Hub would bring a local or private model into a run by itself."""
+    if base or not hub.is_on_hub(init) or (origin := base_model_of(init)) == init:
+        return
+    if hub.is_on_hub(origin):
+        with suppress(hub.PrivateModel):
+            hub.local_folder(origin, with_weights=False, is_chosen=False)
+            return
+    raise ConfigError(
+        f"the adapter '{init}' needs the base model '{origin}', which is not public, so it is used only if you name "
+        f"it; if the run's members may receive it, add --base {shlex.quote(str(origin))}"
+    )
 
 
 def plan_fine_tuning(

@@ -276,6 +276,10 @@ class Manifest(Run):
             self.tokenizer, self.shape.vocabulary or None, self.chat, self.config["model_type"]
         )
 
+    def check_inputs_fit(self) -> None:
+        """Raise `ConfigError` if the tokenizer or the sequence length exceeds the model's limits."""
+        causal_lm.check_tokenizer_fits(self.config, self.load_tokenizer().vocabulary_size, self.data.sequence_length)
+
     @property
     def shape(self) -> configs.ModelShape:
         """The width, depth, vocabulary size and context length of the model that is trained."""

@@ -9,6 +9,7 @@ import math
 import os
 from collections.abc import Mapping
 from dataclasses import asdict
+from functools import cache
 from importlib import resources
 from pathlib import Path
 from typing import Any
@@ -66,6 +67,12 @@ def _preset(model: str, config: dict[str, Any], base: Path | None) -> dict[str, 
     table |= {"name": str(config["model_type"]), "tokenizer": configs.tokenizer_for(model, config, base)}
     table["data"]["sequence_length"] = configs.shape_of(config).limit_length(table["data"]["sequence_length"])
     return table
+
+
+@cache
+def preset_corpora() -> frozenset[str]:
+    """Return the sources that the presets train on, all of which are public."""
+    return frozenset(_read_preset(name)["data"]["corpus"] for name in configs.preset_names())
 
 
 def _read_preset(name: str) -> dict[str, Any]:

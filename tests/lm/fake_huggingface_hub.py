@@ -38,9 +38,10 @@ class FakeHub(ThreadingHTTPServer):
         mode: "up", "failing" (503), "hanging" (no answer until the mode changes), "portal" (a login page for every
             URL), "no-cdn" (the other host is blocked), "gated", or "truncating" (files end early). For models,
             there are also "forbidden" (403) and "no-range" (ranges are ignored).
-        model_access: How the Hub describes its models: "public", "gated" or "private". The caller is still allowed to
-            download them unless `mode` says otherwise.
-        dataset_access: "gated" or "private", for the datasets that only a caller with a token may download.
+        model_access: How the Hub describes its models: "public", "gated" or "private". A private one is described only
+            to a caller with a token. The files can still be downloaded unless `mode` says otherwise.
+        dataset_access: "gated", "auto" (gated, with automatic approval) or "private", for the datasets that only a
+            caller with a token may download.
         fault: A pair (n, mode). After n more bytes of a model's weights, the mode is set and the connection is cut.
             In the mode "hanging", the connection stays open until the mode changes again.
         commit: The latest commit. All commits have the same files.
@@ -215,13 +216,15 @@ class _RequestHandler(BaseHTTPRequestHandler):
         if found is None or "authorization" in self.headers:
             return False
         access = self.server.dataset_access.get(found[2])
-        return access == "private" or (access == "gated" and not found[1])
+        return access == "private" or (access in ("gated", "auto") and not found[1])
 
     def _send_model_info(self, root: Path, revision: str) -> None:
         if not root.is_dir():
             return self._refuse(404, "RepoNotFound")
         commit = self.server.commit if revision == "main" else revision
         access = self.server.model_access
+        if access == "private" and "authorization" not in self.headers:
+            return self._refuse(401, "RepoNotFound")
         flags = {"gated": "manual" if access == "gated" else False, "private": access == "private"}
         paths = [path for path in root.rglob("*") if path.is_file()]
         siblings = [{"rfilename": path.relative_to(root).as_posix(), "size": path.stat().st_size} for path in paths]
@@ -255,6 +258,9 @@ class _RequestHandler(BaseHTTPRequestHandler):
         if not root.is_dir():
             return self._refuse(404, "RepoNotFound")
         info: dict[str, Any] = {"sha": self.server.commit if revision == "main" else revision}
+        if "gated" in query.get("expand", []):
+            access = self.server.dataset_access.get(f"{root.parent.name}/{root.name}", "")
+            info["gated"] = {"gated": "manual", "auto": "auto"}.get(access, False)
         if (readme := root / "README.md").exists():
             info["cardData"] = yaml.safe_load(readme.read_text().split("---")[1])
         if "expand" not in query:

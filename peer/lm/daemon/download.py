@@ -14,6 +14,7 @@ from typing import Any
 
 from peer.errors import ConfigError, Unreachable
 from peer.lm.manifest import Manifest
+from peer.lm.models.hub import PrivateModel
 from peer.lm.models.hub_download import Limits, current_limits
 from peer.monitoring.status import known_bootstraps
 from peer.net.base import Network, cancel_tasks
@@ -26,6 +27,7 @@ from peer.node.config import SwarmConfig
 from peer.run.amendment import Amendment
 from peer.run.amendment_store import AmendmentStore
 from peer.run.definition import RESTRICTED, FetchFile, Run
+from peer.run.organizer import is_organizer
 from peer.statesync.handover import receive_run
 from peer.statesync.run_config import download_attachment, fetch_run_config, read_definition
 from peer.system.home import Home
@@ -153,7 +155,12 @@ def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None
 
     try:
         with activity(f"fetching the base model ({total})"):
-            settings.find_base(folder)
+            try:
+                settings.find_base(folder)
+            except PrivateModel:
+                if not (home and is_organizer(home, run)):
+                    raise
+                settings.find_base(folder, Path(settings.base))
         return
     except (ConfigError, Unreachable) as error:
         if settings.serve == "never":

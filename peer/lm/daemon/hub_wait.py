@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Callable
 
 from peer.lm.daemon.config import Config
 from peer.lm.daemon.startup import requested_run
@@ -25,12 +26,18 @@ def wait_for_datasets(config: Config) -> None:
     """
     if config.link is not None or config.lora or Home(config.home).manifest.exists():
         return
-    sources = source.parse(config.data or requested_run(config).data.corpus)
-    for dataset in (each.dataset for each in sources if each.dataset):
+    sources = config.data
+    look_up: Callable[[source.HubDataset], object] = huggingface.hub_files
+    if not sources:
+        run = requested_run(config)
+        sources = run.data.corpus
+        if run.organizer or config.init:  # Somebody else may have chosen the corpus, so the token is not used yet.
+            look_up = huggingface.is_public
+    for dataset in (each.dataset for each in source.parse(sources) if each.dataset):
         logger.info("looking up %s on the Hugging Face Hub", dataset.name)
         while True:
             try:
-                huggingface.hub_files(dataset)
+                look_up(dataset)
                 break
             except SourceUnavailable as error:
                 log_progress(

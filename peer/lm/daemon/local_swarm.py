@@ -175,6 +175,7 @@ def run_swarm(
     Home(folder).create()
     manifest = folder / "run.toml"
     manifest.write_text(run.to_toml(), encoding="utf-8")
+    sources = run.data.corpus
     run = pin_corpus(run)  # Pin the corpus, as each daemon does when it loads the manifest.
     started: list[LocalPeer] = []
     threads = max(1, core_count() // peers)
@@ -184,6 +185,8 @@ def run_swarm(
         arguments = ["--run", str(manifest), "--bootstrap", address, "--listen", LOOPBACK]
         # Disable compilation, because all daemons would compile the model at the same time.
         arguments += ["--device", device, "--no-compile"]
+        if any(each.dataset for each in source.parse(sources)):  # They may be private, and the run has no organizer.
+            arguments += [word for each in sources for word in ("--data", each)]
         arguments += [] if init is None else ["--init", str(hub.local_folder(init).absolute())]
         while not interrupts.count and (len(started) < peers or any(peer.is_running for peer in started)):
             starting = sum(peer.is_running and not peer.status.started for peer in started)

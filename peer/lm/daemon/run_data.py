@@ -1,7 +1,8 @@
 """Resolves a run's corpus to files on this machine.
 
 A manifest identifies local files by name, size and fingerprint (a *pinned* source), never by path. A peer looks for
-these files only in the paths specified by the user.
+these files only in the paths specified by the user. Likewise, it reads a Hub dataset that is not public only if the
+user has named it or organizes the run, because what a peer trains on reaches the other members through its deltas.
 """
 
 from __future__ import annotations
@@ -16,17 +17,18 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from peer.errors import ConfigError
+from peer.errors import ConfigError, Unreachable
 from peer.lm.daemon.config import Config, RunInputs
 from peer.lm.data import source
 from peer.lm.data.batch_size import MAX_LENGTH, CorpusSize, fit_batch, fit_own_batch
-from peer.lm.data.loader import SourceLoader, estimate_tokens, needs_token, pin_commit
+from peer.lm.data.loader import SourceLoader, estimate_tokens, is_restricted, pin_commit
 from peer.lm.data.source import Pin, Source, has_supported_extension, select_files, unreadable
 from peer.lm.fine_tuning import LORA_EPOCHS, LORA_ROUND_S
-from peer.lm.manifest import Manifest
-from peer.lm.preset_defaults import LENGTH_KEYS
+from peer.lm.manifest import Manifest, load_run
+from peer.lm.preset_defaults import LENGTH_KEYS, preset_corpora
 from peer.run.amendment import MAX_SOURCES, DataPhase
 from peer.run.amendment_store import AmendmentStore
+from peer.run.organizer import is_organizer
 from peer.system import toml
 from peer.system.home import Home
 from peer.system.progress import activity
@@ -172,6 +174,7 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
         PeerError: If the size of the corpus is needed and cannot be determined.
     """
     _check_has_data(config)
+    _check_inherited(config, run)
     if config.peers and config.data:
         run = replace(run, peers=config.peers)
     elif (config.peers or 1) > (run.peers or 1):
@@ -192,6 +195,17 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
 def _check_has_data(config: Config) -> None:
     if config.lora and not (config.data or config.run):
         raise ConfigError("--lora needs data to fine-tune on; specify a dataset with --data FILE")
+
+
+def _check_inherited(config: Config, run: Manifest) -> None:
+    """Raise `ConfigError` if a new run would take a dataset that is not public from the manifest of its model."""
+    is_inherited = config.init and not (config.data or config.run)
+    if is_inherited and (restricted := list_restricted(source.parse(run.data.corpus), ())):
+        sources = [each.pin.name if each.pin else each.written for each in source.parse(run.data.corpus)]
+        raise ConfigError(
+            f"'{config.init}' was trained on {run.data.description}, but {_describe_restricted(restricted)}; choose "
+            f"other data, or add {_as_options(sources)}"
+        )
 
 
 def _is_fitted_to(config: Config, run: Manifest, sources: Sequence[str]) -> bool:
@@ -314,17 +328,18 @@ def select_data(config: Config, run: Manifest, phases: Sequence[DataPhase] | Non
     corpus are read at the commits that the run has pinned.
 
     The corpus is that of the last of `phases`, which default to those that the home has stored. A peer whose
-    `config.data` names only data of the run, in whichever phase, has none of its own.
+    `config.data` names only data of the run, in whichever phase, has none of its own. Naming a dataset of the corpus
+    that is not public is the user's consent to read it, and leaves the run's mixture as it is.
 
     Raises:
         MissingData: If the peer has no training data.
-        Unreachable: If the Hub cannot be asked whether a dataset of the last phase is public.
+        Unreachable: If the Hub cannot be asked whether a dataset of the corpus is public.
     """
     home = Home(config.home)
     phases = stored_phases(run, home) if phases is None else phases
     wanted = _present_sources(run, phases)
     known = list_sources(run, phases)
-    pinned = {Source.parse(each.at_commit("")).where: each.where for each in known}
+    pinned = {_without_commit(each): each.where for each in known}
     own = tuple(each.moved(pinned.get(each.where, each.where)) for each in source.parse(config.data))
     given = source.parse(own)
     needed = {each.pin.fingerprint for each in wanted if each.pin}
@@ -333,34 +348,88 @@ def select_data(config: Config, run: Manifest, phases: Sequence[DataPhase] | Non
     if phases and _are_among(given, _locate(known, copies)):
         own = ()
     paths = {fingerprint: path for path, fingerprint in reversed(copies.items())}
-    # An amendment comes from the network, so it opens no path, and nothing that only the user's token can read.
-    restricted = list_restricted(wanted, [*given, *source.parse(run.data.corpus)])
+    named = source.parse(config.data)
+    restricted = []
+    if not _is_defined_by_user(config, run):
+        restricted = list_restricted(wanted, named)
+        is_part = own != tuple(each.written for each in wanted) and _are_among(given, _locate(wanted, copies))
+        if is_part and (restricted or _needs_consent(given)):
+            own = ()
+    # An amendment comes from the network, so a path in it is never opened.
     if restricted or needed - paths.keys() or (phases and any(each.local for each in wanted)):
         if not own:
             lost = [path for path in saved if copies.get(path) not in needed]
             reason = f"'{lost[0]}' has changed or is missing" if lost else "no local copy is known"
-            if restricted:
-                reason = (
-                    f"{', '.join(restricted)} is not public, and your Hub token is used only for data that you name"
-                )
-            raise MissingData(f"run {run.name} trains on {describe_corpus(run, phases)}, but {reason}", restricted)
+            reason = _describe_restricted(restricted) if restricted else reason
+            # --data replaces the saved option, so the datasets that have been named before must be repeated.
+            kept = [_without_commit(each) for each in wanted if each.dataset and _is_named(each, named)]
+            message = f"run {run.name} trains on {describe_corpus(run, phases)}, but {reason}"
+            raise MissingData(message, list(dict.fromkeys([*kept, *restricted])))
         return DataSources(own, (), lacks_corpus=True)
     corpus = tuple(each.moved(paths[each.pin.fingerprint]) if each.pin else each.written for each in wanted)
     return DataSources(corpus if not own or _supplies(given, source.parse(corpus)) else own, corpus)
 
 
-def list_restricted(sources: Sequence[Source], accepted: Sequence[Source]) -> list[str]:
-    """Return the names of the sources that need a token, unless the same subset is among the accepted ones.
+def _is_defined_by_user(config: Config, run: Manifest) -> bool:
+    """Return whether the user has signed a run, or has passed an unsigned manifest that has not become a run yet."""
+    home = Home(config.home)
+    if run.organizer:
+        return is_organizer(home, run)
+    return config.run not in (None, home.manifest) and not _is_stored(run, home)
+
+
+def _is_stored(run: Manifest, home: Home) -> bool:
+    return home.manifest.exists() and load_run(home.manifest).run_id == run.run_id
+
+
+def list_restricted(sources: Sequence[Source], named: Sequence[Source]) -> list[str]:
+    """Return the names of the Hub datasets among `sources` that are neither public nor among the `named` ones.
+
+    The Hub is not asked about the datasets of the presets.
 
     Raises:
-        PeerError: See `needs_token`.
+        PeerError: See `is_restricted`.
     """
+    accepted = [*named, *map(Source.parse, preset_corpora())]
+    restricted = (each for each in sources if not _is_named(each, accepted) and is_restricted(each))
+    return list(dict.fromkeys(map(_without_commit, restricted)))
 
-    def name(each: Source) -> str:
-        return Source.parse(each.at_commit("")).where
 
-    names = set(map(name, accepted))
-    return list(dict.fromkeys(name(each) for each in sources if name(each) not in names and needs_token(each)))
+def _is_named(wanted: Source, named: Sequence[Source]) -> bool:
+    """Return whether the same subset of a dataset is named, at the same commit or without one."""
+    return any(each.where in (wanted.where, _without_commit(wanted)) for each in named)
+
+
+def _without_commit(dataset: Source) -> str:
+    return Source.parse(dataset.at_commit("")).where
+
+
+def _needs_consent(sources: Sequence[Source]) -> bool:
+    """Return whether any of the sources would not be read if the user had not named it."""
+    try:
+        return bool(list_restricted(sources, ()))
+    except Unreachable:  # A dataset that is public would have been remembered as such.
+        return True
+
+
+def _describe_restricted(names: Sequence[str]) -> str:
+    return f"{', '.join(names)} is not public, and your Hub token is used only for data that you name"
+
+
+def _as_options(sources: Sequence[str]) -> str:
+    return " ".join(f"--data {shlex.quote(each)}" for each in sources)
+
+
+def check_paths(config: Config, run: Manifest) -> None:
+    """Raise `ConfigError` if a manifest that somebody else has signed names a local path, and the user does not."""
+    if not run.organizer or is_organizer(Home(config.home), run):
+        return
+    named = {each.location for each in source.parse(config.data)}
+    if any(Source.parse(each).location not in named for each in run.data.paths):
+        raise ConfigError(
+            f"run {run.name} refers to local paths, which are read only if you name them; ask its organizer to create "
+            f"it with `peer run new` or, if its members may learn these files, add {_as_options(run.data.paths)}"
+        )
 
 
 def _find_copies(paths: Sequence[str], sources: Sequence[Source]) -> dict[str, str]:
@@ -393,11 +462,12 @@ def require_data(config: Config, run: Manifest, phases: Sequence[DataPhase]) -> 
         data = select_data(config, run, phases)
     except MissingData as error:
         names = [each.pin.name for each in _present_sources(run, phases) if each.pin]
-        missing = " ".join(f"--data {shlex.quote(name)}" for name in [*names, *error.datasets] or ["FILE"])
+        missing = _as_options([*names, *error.datasets] or ["FILE"])
         advice = f"add {missing}" if config.init and not phases else f"peer join {missing}{Home(config.home).option}"
-        raise MissingData(
-            f"{error}; get the data from the run's creator or use your own data, and pass it: {advice}"
-        ) from error
+        remedy = "get the data from the run's creator or use your own data, and pass it"
+        if error.datasets:
+            remedy = "the run's members can learn what you train on. Use other data or, if you agree, name the run's"
+        raise MissingData(f"{error}; {remedy}: {advice}") from error
     corpus = describe_corpus(run, phases)
     if data.train == data.corpus:
         logger.info("training data: %s (run corpus)", corpus)
@@ -419,7 +489,7 @@ def pin_phase(run: Manifest, home: Home, sources: Sequence[str]) -> tuple[str, .
         PeerError: If a source is missing, unusable or unreachable, or if there are too many.
     """
     known = list_sources(run, stored_phases(run, home))
-    commits = {Source.parse(each.at_commit("")).where: each.where for each in known if each.dataset}
+    commits = {_without_commit(each): each.where for each in known if each.dataset}
     given = source.parse([each.moved(commits.get(each.where, each.where)) for each in source.parse(sources)])
     if len(given) > MAX_SOURCES:
         raise ConfigError(f"a phase can have {MAX_SOURCES} sources; combine files in a folder or a glob")
@@ -463,11 +533,11 @@ def with_validation_data(run: Manifest, home: Path, phases: Sequence[DataPhase] 
     Raises:
         ConfigError: If the settings in the home directory are invalid or the data is unavailable.
     """
-    config, manifest = Config.load({"home": str(home)}), Home(home).manifest
-    if config.data and not (manifest.exists() and Manifest.load(manifest).run_id == run.run_id):
+    config = Config.load({"home": str(home)})
+    if config.data and not _is_stored(run, Home(home)):
         config = replace(config, data=())
     try:
-        data = select_data(config, run, phases)
+        data = select_data(replace(config, run=None), run, phases)
     except MissingData as error:
         raise MissingData(
             f"{error}; select a home that has the data with --home, or evaluate on other text with --data FILE"

@@ -74,8 +74,8 @@ def set_up_training(
         logger.warning("%s", warning)
     if backend.device.type == "cpu":
         (avoid_fragmentation if run.lora else keep_freed_memory)()
+    run.check_inputs_fit()
     tokenizer = run.load_tokenizer()
-    causal_lm.check_tokenizer_fits(run.config, tokenizer.vocabulary_size, run.data.sequence_length)
     data = select_data(config, run, phases)
     info.has_own_data = data.train != data.corpus
     fitted = with_own_batch(run, data, home.cache)

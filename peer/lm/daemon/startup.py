@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from peer import create_run
-from peer.errors import ConfigError
+from peer.errors import ConfigError, Unreachable
 from peer.events import Stop
 from peer.lm.daemon.config import Config, RunInputs, write_options
 from peer.lm.daemon.download import download_amendment, download_base, download_run
@@ -24,6 +24,7 @@ from peer.lm.daemon.plan import report_model
 from peer.lm.daemon.run_choice import check_options, choose_run
 from peer.lm.daemon.run_data import (
     MissingData,
+    check_paths,
     complete_run,
     describe_corpus,
     list_sources,
@@ -37,7 +38,7 @@ from peer.lm.daemon.run_data import (
 from peer.lm.data.loader import SourceLoader
 from peer.lm.device import expected_backend, largest_gpu_bytes
 from peer.lm.export.exported_run import inherits_invitations
-from peer.lm.fine_tuning import plan_fine_tuning
+from peer.lm.fine_tuning import check_adapter_base, plan_fine_tuning
 from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
 from peer.lm.models import configs, hub
 from peer.lm.models.adapter_files import base_model_of
@@ -47,9 +48,12 @@ from peer.monitoring.preparation import preparing
 from peer.monitoring.status import fold, open_log
 from peer.net.join_link import JoinLink
 from peer.replica.checkpoints import checkpoint_list
-from peer.system import toml
+from peer.system import runtime, toml
 from peer.system.event_log import read_recent
 from peer.system.home import Home
+from peer.system.progress import log_progress
+
+HUB_RETRY_S = 10.0
 
 logger = logging.getLogger(__name__)
 
@@ -130,6 +134,7 @@ def _download_init(init: Path, base: Path | None, run: Manifest, home: Home) -> 
     if hub.is_on_hub(init) and (run.lora or checkpoint_list.newest(home.path) is None):
         hub.local_folder(init)
     if run.lora and not run.base_cache.exists():
+        check_adapter_base(init, base)
         hub.local_folder(base or base_model_of(init))
 
 
@@ -215,6 +220,7 @@ def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tu
         run = download_run(config.link, config, folder, home)
     else:
         run = requested_run(config)
+    check_paths(config, run)
     paths, is_new = config.data or run.data.corpus, not home.manifest.exists()
     if not run.organizer and config.run != home.manifest:
         is_own = is_new and config.data and config.link is None
@@ -317,10 +323,25 @@ def _check_unchanged(sources: tuple[str, ...], run: Manifest, saved: RunInputs, 
 def _report_data(config: Config, run: Manifest, home: Home) -> None:
     """Call `require_data`. If that fails, the organizer may have chosen other data in the meantime."""
     try:
-        require_data(config, run, stored_phases(run, home))
+        _wait_for_data(config, run, home)
     except ConfigError:
         download_amendment(run, config, home)
-        require_data(config, run, stored_phases(run, home))
+        _wait_for_data(config, run, home)
+
+
+def _wait_for_data(config: Config, run: Manifest, home: Home) -> None:
+    """Repeat `require_data` until the Hub answers, because a service may start before the network is up."""
+    while True:
+        try:
+            require_data(config, run, stored_phases(run, home))
+            return
+        except Unreachable as error:
+            log_progress(
+                "download",
+                f"waiting for the Hub to confirm that the data is public, unless you name it with --data: {error}",
+                logging.WARNING,
+            )
+        runtime.sleep(HUB_RETRY_S)
 
 
 def _check_link(link: JoinLink, run: Manifest, home: Home) -> None:

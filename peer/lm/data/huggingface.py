@@ -10,6 +10,7 @@ import fcntl
 import hashlib
 import io
 import itertools
+import json
 import logging
 import os
 import re
@@ -129,8 +130,9 @@ def hub_files(dataset: HubDataset) -> list[File]:
 
 
 def is_public(dataset: HubDataset) -> bool:
-    """Return whether a dataset can be downloaded without a token. No token is sent for one that is private.
+    """Return whether anybody can download a dataset. No token is sent for one that is private.
 
+    That includes a gated dataset whose requests for access are approved automatically.
     A commit that has once been public is remembered, so that a peer can restart while the Hub is unreachable.
 
     Raises:
@@ -140,16 +142,23 @@ def is_public(dataset: HubDataset) -> bool:
     marker = _copy_folder(dataset).with_name(f"{_copy_folder(dataset).name}.public")
     if dataset.commit and marker.exists():
         return True
-    revision = f"api/datasets/{dataset.name}/revision/{dataset.commit or 'main'}?expand=sha"
+    revision = f"api/datasets/{dataset.name}/revision/{dataset.commit or 'main'}?expand=gated"
     try:
-        repeat(partial(client.request, revision, is_anonymous=True))
-        _probe(list_files(dataset), is_anonymous=True)  # Anyone may list the files of a gated dataset.
+        if not _admits_anybody(repeat(partial(client.request, revision, is_anonymous=True)).body):
+            _probe(list_files(dataset), is_anonymous=True)  # Anyone may list the files of a gated dataset.
     except AccessDenied:
         return False
     with suppress(OSError):
         marker.parent.mkdir(parents=True, exist_ok=True)
         marker.touch()
     return True
+
+
+def _admits_anybody(metadata: bytearray) -> bool:
+    """Return whether a dataset's metadata says that it has a gate with automatic approval."""
+    with suppress(ValueError, TypeError, KeyError):
+        return bool(json.loads(metadata)["gated"] == "auto")
+    return False
 
 
 def _probe(files: Sequence[File], is_anonymous: bool = False) -> None:

@@ -426,8 +426,8 @@ def pin_commit(source: Source) -> str:
         return source.at_commit(huggingface.catalog.commit(source.dataset))
 
 
-def needs_token(source: Source) -> bool:
-    """Return whether a source is a Hub dataset that is gated, private or missing.
+def is_restricted(source: Source) -> bool:
+    """Return whether a source is a Hub dataset that is not public (see `huggingface.is_public`), or is missing.
 
     Raises:
         ConfigError: If the dataset has no readable files.

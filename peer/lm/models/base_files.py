@@ -72,13 +72,13 @@ class BaseFiles:
         """Return whether a local folder holds the base model."""
         return _hash_files(folder) == self.files
 
-    def verified_folder(self, source: Path, wait: bool = True) -> Path:
+    def verified_folder(self, source: Path, wait: bool = True, is_chosen: bool = True) -> Path:
         """Return the local folder of `source` (see `hub.local_folder`), which must be the base model.
 
         Raises:
             PeerError: If the model is not available, or its checksums do not match.
         """
-        folder = hub.local_folder(source, wait=wait)
+        folder = hub.local_folder(source, wait=wait, is_chosen=is_chosen)
         self.check_files(_hash_files(folder), folder)
         return folder
 

@@ -20,13 +20,17 @@ _CONFIGS = ("config.json", "adapter_config.json")
 _NAME = re.compile(r"hf:((?:[\w.-]+/)?[\w.-]+)(?:@([\w.-]+))?", re.ASCII)
 
 
+class PrivateModel(ConfigError):
+    """Raised when a model that the user has not chosen is private or missing."""
+
+
 def is_on_hub(folder: str | Path) -> bool:
     """Return whether `folder` names a model on the Hub instead of a local path."""
     return str(folder).startswith(HUB)
 
 
 @cache
-def local_folder(folder: Path, wait: bool = True, with_weights: bool = True) -> Path:
+def local_folder(folder: Path, wait: bool = True, with_weights: bool = True, is_chosen: bool = True) -> Path:
     """Return a model's local folder, downloading a Hub model to the Hugging Face cache if necessary.
 
     Args:
@@ -34,8 +38,10 @@ def local_folder(folder: Path, wait: bool = True, with_weights: bool = True) -> 
         wait: Whether to wait for an unreachable Hub before the download has begun. Pass False if the model has another
             source. An outage during the download is always waited out.
         with_weights: If False, only the configuration, the tokenizer, the card and the manifest are downloaded.
+        is_chosen: Whether the user has named the model. If not, it may be public or gated, but not private.
 
     Raises:
+        PrivateModel: If the model is not chosen, and the Hub does not show it to anonymous users.
         ConfigError: If the model does not exist, or the folder contains a broken symlink.
         Unreachable: If the Hub remains unreachable.
     """
@@ -58,7 +64,7 @@ def local_folder(folder: Path, wait: bool = True, with_weights: bool = True) -> 
     if with_weights:
         wanted += [WEIGHTS, "*.safetensors.index.json"]
     with activity(f"looking up {name[1]} on the Hugging Face Hub"):
-        found = download_model(name[1], name[2] or "main", wanted, wait)
+        found = download_model(name[1], name[2] or "main", wanted, wait, is_chosen)
     if not any((found / each).exists() for each in _CONFIGS):
         raise ConfigError(
             f"model '{name[1]}' has no {' and no '.join(_CONFIGS)} outside of its subfolders; choose a model in the "

@@ -30,6 +30,7 @@ from huggingface_hub.file_download import repo_folder_name
 from huggingface_hub.utils import filter_repo_objects  # type: ignore[attr-defined]
 
 from peer.errors import ConfigError, PeerError, Unreachable
+from peer.lm.models.hub import PrivateModel
 from peer.lm.models.hub_client import (
     LOGIN,
     SAFETENSORS_ADVICE,
@@ -140,7 +141,7 @@ class _Progress:
             self._logged = self.received_s, self.received_bytes
 
 
-def download_model(name: str, revision: str, patterns: list[str], wait: bool = True) -> Path:
+def download_model(name: str, revision: str, patterns: list[str], wait: bool = True, is_chosen: bool = True) -> Path:
     """Download the files of a model that are missing from the cache, and return the folder of its snapshot.
 
     Args:
@@ -148,6 +149,7 @@ def download_model(name: str, revision: str, patterns: list[str], wait: bool = T
         revision: A branch, tag or commit.
         patterns: Glob patterns of the files to download.
         wait: Whether to wait for the Hub even if nothing has been received from it yet.
+        is_chosen: If False, a private model is refused, even if it is in the cache.
 
     Raises:
         ConfigError: If the model does not exist, requires authentication, or cannot be stored.
@@ -178,19 +180,35 @@ def download_model(name: str, revision: str, patterns: list[str], wait: bool = T
         reraise=True,
     )
     try:
-        return retrying(_download_or_find_cached, name, revision, patterns, progress)
+        return retrying(_download_or_find_cached, name, revision, patterns, progress, is_chosen)
     finally:
         if _limits is not None:
             _limits.flush()
 
 
-def _download_or_find_cached(name: str, revision: str, patterns: list[str], progress: _Progress) -> Path:
+def _refuse_private(name: str) -> None:
+    """Raise `PrivateModel` unless the Hub shows a model to anonymous users, as it does for a gated one."""
+    try:
+        is_private = huggingface_hub.HfApi().model_info(name, token=False, timeout=IDLE_TIMEOUT_S).private
+    except RepositoryNotFoundError as error:
+        is_private = not isinstance(error, GatedRepoError)
+    if is_private:
+        raise PrivateModel(f"model '{name}' is private or missing, and a private model is used only if you name it")
+
+
+def _download_or_find_cached(
+    name: str, revision: str, patterns: list[str], progress: _Progress, is_chosen: bool
+) -> Path:
     selection: dict[str, Any] = {"allow_patterns": patterns, "ignore_patterns": OTHER_FORMATS}
     try:
         with _explained(name):
+            if not is_chosen:
+                _refuse_private(name)
             info = huggingface_hub.HfApi().model_info(
                 name, revision=revision, files_metadata=True, timeout=IDLE_TIMEOUT_S
             )
+    except PrivateModel:
+        raise
     except PeerError as error:
         with suppress(OSError, ValueError):
             found = Path(huggingface_hub.snapshot_download(name, revision=revision, local_files_only=True, **selection))

@@ -21,6 +21,7 @@ from peer.errors import ConfigError
 from peer.lm.models import causal_lm, layers, quantization
 from peer.lm.models.adapter_files import MAX_RANK, adapter_layers, base_model_of, initialize_adapters
 from peer.lm.models.base_files import BaseFiles
+from peer.lm.models.hub import PrivateModel
 from peer.lm.models.hub_client import reason
 from peer.lm.models.redistribution import Serving
 
@@ -56,8 +57,8 @@ class LoraConfig(BaseFiles):
 
         If `cache` already holds the model, `cache` is returned. If `init` is given, its files are symlinked into
         `cache`, and `cache` is returned. Otherwise, the model is downloaded from the Hub and the download folder is
-        returned. Only the files in `cache` can be served to other peers. Without this restriction, a manifest could
-        cause a peer to redistribute a private model that is accessible through the peer's Hub account.
+        returned, unless the model is private. Only the files in `cache` can be served to other peers. Without this
+        restriction, a manifest could cause a peer to redistribute a gated model to which its Hub account has access.
 
         Raises:
             PeerError: If the model is not available, or its checksums do not match.
@@ -72,7 +73,14 @@ class LoraConfig(BaseFiles):
                 "the base model is missing or damaged; pass its folder to peer join with --init, or to other commands "
                 "with --base"
             )
-        return self.verified_folder(Path(self.base), wait=self.serve == "never")
+        try:
+            return self.verified_folder(Path(self.base), wait=self.serve == "never", is_chosen=False)
+        except PrivateModel as error:
+            effect = "learn from it" if self.serve == "never" else "download it from you"
+            raise PrivateModel(
+                f"{error}; if the run's members may {effect}, add --init {self.base} to peer join, or pass it to other "
+                "commands with --base"
+            ) from error
 
     def inject(self, model: nn.Module) -> nn.Module:
         """Freeze a model and add adapters to it in place.

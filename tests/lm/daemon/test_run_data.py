@@ -331,16 +331,6 @@ def start_process(processes: Processes, name: str, *arguments: str) -> str:
 
 
 @pytest.mark.realtime
-def test_processes_on_different_data_do_not_overwrite_each_other(processes: Processes) -> None:
-    link = start_process(processes, "ann", "--run", "t.toml", "--data", "code.txt", *LOCAL)
-    node = Config.of({"link": link}).bootstrap[0]
-    start_process(processes, "ben", "--run", "t.toml", "--data", "plays.txt", "--bootstrap", node, *LOCAL)
-    (ann,), (ben,) = (processes.events(name, "start") for name in ("ann", "ben"))
-    assert ann["run_id"] != ben["run_id"]
-    assert (ben["how"], ben["round"]) == ("fresh-alone", 0)
-
-
-@pytest.mark.realtime
 def test_a_killed_process_and_a_volunteer_train_on_the_data_of_the_run(processes: Processes) -> None:
     Path("t.toml").write_text(replace(RUN, inner_steps=64, schedule=replace(RUN.schedule, warmup_rounds=0)).to_toml())
     start_process(processes, "ann", "--run", "t.toml", "--data", "code.txt", *LOCAL)
@@ -358,7 +348,7 @@ def test_a_killed_process_and_a_volunteer_train_on_the_data_of_the_run(processes
 
 @pytest.mark.realtime
 def test_a_join_link_cannot_make_a_volunteer_read_a_path(processes: Processes) -> None:
-    Path("t.toml").write_text(RUN.with_corpus(["code.txt"]).sign(Identity.generate()).to_toml())
+    Path("t.toml").write_text(peer.create_run(RUN.with_corpus(["code.txt"]), "eve").to_toml())
     link = start_process(processes, "eve", "--run", "t.toml", *LOCAL)
     assert "refers to the local path" in run_peer("join", link, "--home", "ben", *LOCAL, status=1).stderr
     assert not Path("ben/run.toml").exists()
