@@ -14,7 +14,7 @@ import click
 
 from peer.system.files import expand_user
 from peer.system.home import HOME
-from peer.system.progress import activity
+from peer.system.progress import activity, loading_torch
 from peer.system.signals import Interrupts, interrupt_main_thread
 
 from .help import Command, base_option, examples, option
@@ -83,10 +83,11 @@ def command(
         raise click.UsageError("Specify either --model or --home, but not both.")
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     prompt = _read(prompt)
-    with activity("loading the model"):  # Not announced, so that a quick run prints nothing but the text.
+    with loading_torch(is_announced=False):  # A quick run prints nothing but the text.
         from peer.lm.export.loading import load_model
         from peer.lm.models.generation import generate_text
 
+    with activity("loading the model"):
         found = load_model(expand_user(model or home or HOME), base=base)
     if raw:
         found.tokenizer.chat = None

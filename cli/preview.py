@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from peer.lm.daemon.config import MODEL, Config
-from peer.system.progress import activity
+from peer.system.progress import activity, loading_torch
 from peer.system.signals import Interrupts, interrupt_main_thread
 
 from .help import Command, examples, model_option, option, settings
@@ -49,12 +49,13 @@ def command(count: int, **flags: Any) -> None:
     context = click.get_current_context()
     context.with_resource(Interrupts(interrupt_main_thread))
     config = Config.load(flags)
-    from peer.lm.daemon.run_choice import choose_run  # Imported lazily because torch is slow to load.
-    from peer.lm.daemon.run_data import describe_files, select_data, with_planned_batch
-    from peer.lm.data.loader import SourceLoader
-    from peer.lm.data.preview import describe_example
-    from peer.lm.data.sampler import heldout_batches
-    from peer.lm.fine_tuning import plan_fine_tuning
+    with loading_torch(is_announced=False):
+        from peer.lm.daemon.run_choice import choose_run
+        from peer.lm.daemon.run_data import describe_files, select_data, with_planned_batch
+        from peer.lm.data.loader import SourceLoader
+        from peer.lm.data.preview import describe_example
+        from peer.lm.data.sampler import heldout_batches
+        from peer.lm.fine_tuning import plan_fine_tuning
 
     if config.init and not flags["run"]:
         run = plan_fine_tuning(config.init, config.model, config.lora, base=config.base)

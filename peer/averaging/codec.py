@@ -234,8 +234,7 @@ class ModuloCodec:
         offsets = _unpack(payload, self.encode_bits, rotated.shape, b.device) * ticks
         offsets -= _round_to_low_byte(rotated, steps / ticks)
         offsets = offsets.view(xp.int8)
-        estimate = _posterior_mean(xp.asarray(_sample(offsets), dtype=xp.float32) / ticks, modulus)
-        return _Difference(offsets, estimate, steps)
+        return _Difference(offsets, _posterior_mean(_sample(offsets), modulus), steps)
 
     def norms(self, reply: Buffer, shape: Shape) -> list[float]:
         """Return the L2 norm of each row of the delta, as stated in the header of leg 3.
@@ -349,9 +348,10 @@ class _Difference:
         # The posterior mean rises with the offset, and falls again where that may have wrapped.
         distances = abs(self.offsets).view(xp.uint8)
         squares = self.estimate * self.estimate
-        is_outer = squares > THRESHOLD**2 * _row_mean(squares)
-        low = xp.amin(xp.where(is_outer, _sample(distances), 255), 1, keepdims=True)
-        high = xp.amax(xp.where(is_outer, _sample(distances), 0), 1, keepdims=True)
+        is_outer = (squares > THRESHOLD**2 * _row_mean(squares)).view(xp.uint8)
+        # Inner values count as 255 and as 0. NumPy's `where` would branch on every element, which is much slower.
+        low = xp.amin(_sample(distances) | (is_outer - 1), 1, keepdims=True)
+        high = xp.amax(_sample(distances) * is_outer, 1, keepdims=True)
         return signs + signs + ((distances >= low) & (distances <= high)).view(xp.uint8)
 
     def _four_bit_codes(self) -> Array:
@@ -367,23 +367,26 @@ def _sample(rows: Array) -> Array:
     return rows[:, :: max(0, rows.shape[1] // POSTERIOR_SAMPLE - 1) | 1]
 
 
-def _posterior_mean(nearest: Array, modulus: int) -> Array:
-    """Estimate a normal difference from its rounded value, which is known only modulo `modulus`.
+def _posterior_mean(offsets: Array, modulus: int) -> Array:
+    """Estimate a normal difference, in grid steps, from its rounded value, which is known only modulo `modulus`.
 
     The variance of each row is measured rather than assumed, using E[cos(ω x)] = exp(−ω² σ² / 2). A row is set to zero
     if its grid was too fine, or if its step is 0.
 
     Args:
-        nearest: Array of shape (pieces, size) with the offsets that are nearest to zero, in grid steps.
+        offsets: Array of shape (pieces, size) with some of `_Difference.offsets`.
         modulus: Number of grid steps after which the offsets wrap around.
     """
-    xp = _namespace(nearest)
+    xp = _namespace(offsets)
+    nearest = xp.asarray(offsets, dtype=xp.float32)
+    nearest *= modulus / 256
     omega = 2 * math.pi / modulus
     coherence = _row_mean(xp.cos(omega * nearest))
-    variance = (-2 / omega**2 * xp.log(coherence)).clip(min=ROUNDING_VARIANCE)
+    variance = (-2 / omega**2 * xp.log(coherence.clip(min=MIN_COHERENCE))).clip(min=ROUNDING_VARIANCE)
     has_wrapped = 0.5 + 0.5 * xp.tanh((abs(nearest) - modulus / 2) * (modulus / 2 / variance))  # a probability
-    unwrapped = nearest - modulus * xp.sign(nearest) * has_wrapped
-    return xp.where(coherence > MIN_COHERENCE, (1 - ROUNDING_VARIANCE / variance) * unwrapped, 0.0)
+    nearest -= modulus * xp.sign(offsets) * has_wrapped
+    nearest *= xp.where(coherence > MIN_COHERENCE, 1 - ROUNDING_VARIANCE / variance, 0.0)
+    return nearest
 
 
 def _round_to_low_byte(rows: Array, steps: NDArray[np.float32]) -> Array:
@@ -523,8 +526,10 @@ def _pack(codes: Array, bits: int) -> bytes:
         codes = _as_array(torch.nn.functional.pad(_as_tensor(codes), (0, padding)))
     words = codes.view(_namespace(codes).int64)
     for run in (1, 2, 4):  # Each pass joins neighboring runs of codes.
-        words = words | (words >> run * (8 - bits))
-        words &= _mask(2 * run, bits)
+        joined = words >> run * (8 - bits)
+        joined |= words
+        joined &= _mask(2 * run, bits)
+        words = joined
     packed = _to_host(_namespace(words).asarray(words, dtype=_namespace(words).int32))
     return np.ndarray(len(packed), f"V{bits}", packed, strides=(4,)).tobytes()
 

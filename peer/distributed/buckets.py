@@ -7,7 +7,7 @@ dtypes, and a large tensor spans several buckets.
 from __future__ import annotations
 
 import math
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -38,6 +38,7 @@ class Buckets:
     def __init__(self, job: Job, device: torch.device) -> None:
         self.device = device
         self._job = job
+        self._routes: dict[_Sharding, _Route] = {}
 
     def broadcast(self, tensors: Mapping[str, Tensor], source: int = LEADER) -> None:
         """Overwrite the tensors with those of the rank `source`."""
@@ -62,8 +63,12 @@ class Buckets:
         self._job.wait_for_collectives(self.device)
 
     @torch.no_grad()
-    def gather(self, tensors: Mapping[str, Tensor], wholes: Mapping[str, Tensor]) -> None:
-        """Copy tensors to the leader's `wholes`. A sharded one is assembled, and any other is the leader's own."""
+    def gather(self, tensors: Mapping[str, Tensor], wholes: Mapping[str, Tensor], is_repeated: bool = False) -> None:
+        """Copy tensors to the leader's `wholes`. A sharded one is assembled, and any other is the leader's own.
+
+        If `is_repeated` is True, views of the tensors are kept for the next such call. Creating them takes several
+        times as long as copying small tensors.
+        """
         unsharded, sharded = _split_by_sharding(tensors)
         if self._job.is_leader:
             for name, tensor in unsharded.items():
@@ -71,14 +76,13 @@ class Buckets:
         for sharding, shards in sharded.items():
             if not sharding.includes_leader:
                 continue
-            own = _Stream(map(local_tensor, shards.values()))
-            streams = sharding.split(shards, wholes) if self._job.is_leader else []
-            for bucket in self._allocate(sharding.max_bytes(shards), sharding.size):
-                own.pack(bucket)
-                received = [torch.empty_like(bucket) for _ in streams]
+            route = self._find_route(sharding, shards, wholes, is_repeated)
+            for bucket in self._allocate(route.max_bytes, sharding.size):
+                route.own.pack(bucket)
+                received = [torch.empty_like(bucket) for _ in route.ranks]
                 dist.gather(bucket, received or None, LEADER, sharding.group)
                 self._job.wait_for_collectives(self.device)
-                for stream, each in zip(streams, received, strict=True):
+                for stream, each in zip(route.ranks, received, strict=True):
                     stream.unpack(each)
 
     @torch.no_grad()
@@ -90,15 +94,30 @@ class Buckets:
                 tensor.data.copy_(wholes[name])
         self.broadcast({name: wholes[name] for name in unsharded} if self._job.is_leader else unsharded)
         for sharding, shards in sharded.items():
-            own = _Stream(map(local_tensor, shards.values()))
-            streams = sharding.split(shards, wholes) if self._job.is_leader else []
-            for bucket in self._allocate(sharding.max_bytes(shards), sharding.size):
+            route = self._find_route(sharding, shards, wholes)
+            for bucket in self._allocate(route.max_bytes, sharding.size):
                 if sharding.includes_leader:
-                    sent = [stream.pack(torch.empty_like(bucket)) for stream in streams]
+                    sent = [stream.pack(torch.empty_like(bucket)) for stream in route.ranks]
                     dist.scatter(bucket, sent or None, LEADER, sharding.group)
                 for group in sharding.replica_groups:
                     dist.broadcast(bucket, group=group, group_src=0)
-                own.unpack(bucket)
+                route.own.unpack(bucket)
+
+    def _find_route(
+        self, sharding: _Sharding, shards: Tensors, wholes: Mapping[str, Tensor], is_repeated: bool = False
+    ) -> _Route:
+        """Return streams that are at their beginning. Those of a repeated call are reused unless a tensor has moved."""
+        own = [local_tensor(each) for each in shards.values()]
+        tensors = [*own, *(wholes[name] for name in shards if self._job.is_leader)]
+        if is_repeated and (route := self._routes.get(sharding)) and route.has_memory_of(tensors):
+            for stream in (route.own, *route.ranks):
+                stream.rewind()
+            return route
+        ranks = sharding.split(shards, wholes) if self._job.is_leader else []
+        route = _Route(_Stream(own), ranks, sharding.max_bytes(shards), [each.data for each in tensors])
+        if is_repeated:
+            self._routes[sharding] = route
+        return route
 
     def _allocate(self, size_bytes: int, parts: int = 1) -> Iterator[Tensor]:
         """Yield the buckets for some bytes, which share one buffer. The leader holds `parts` of them at once."""
@@ -109,49 +128,95 @@ class Buckets:
 
 
 class _Stream:
-    """The bytes of some tensors, one after another, which are either packed or unpacked."""
+    """The bytes of some tensors, one after another, which are either packed or unpacked.
+
+    All tensors of a bucket are copied in one call, because a call takes longer than the copy of a small tensor.
+    """
 
     def __init__(self, tensors: Iterable[Tensor]) -> None:
-        self._tensors = deque(each for each in tensors if each.numel())
-        self._dense = torch.empty(0)  # the first tensor, or a contiguous copy of it
+        self._tensors = [each for each in tensors if each.numel()]
+        self._views = [_view_bytes(each.data) if each.is_contiguous() else None for each in self._tensors]
+        self.rewind()
+
+    def rewind(self) -> None:
+        """Go back to the first byte."""
+        self._index = 0  # of the present tensor
         self._position = 0  # in its bytes
+        self._dense = torch.empty(0)  # a copy of it, if it is not contiguous
 
     def pack(self, bucket: Tensor) -> Tensor:
         """Copy the next bytes to a bucket, and return it. The bucket is not filled if the stream ends."""
-        for own, packed in self._advance(bucket):
-            packed.copy_(own)
+        own, packed, _ = self._advance(bucket)
+        if own:
+            torch._foreach_copy_(packed, own)
         return bucket
 
     def unpack(self, bucket: Tensor) -> None:
         """Overwrite the next bytes with those of a bucket."""
-        for own, packed in self._advance(bucket):
-            own.copy_(packed)
-            tensor = self._tensors[0]
-            if self._position < tensor.nbytes or tensor.is_contiguous():
-                continue
-            if can_overwrite(tensor, self._dense):
-                tensor.data.copy_(self._dense)
+        own, packed, copied = self._advance(bucket)
+        if own:
+            torch._foreach_copy_(own, packed)
+        for tensor, dense in copied:
+            if can_overwrite(tensor, dense):
+                tensor.data.copy_(dense)
             else:
-                tensor.data = self._dense
+                tensor.data = dense
 
-    def _advance(self, bucket: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield the next bytes of each tensor, together with their place in a bucket."""
-        offset = 0
-        end = bucket.numel()
-        while self._tensors and offset < end:
-            tensor = self._tensors[0]
-            if not self._position:
-                self._dense = tensor.data.contiguous()
-            own = self._dense.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
-            count = min(tensor.nbytes - self._position, end - offset)
-            if count < tensor.nbytes:
-                own = own[self._position : self._position + count]
+    def _advance(self, bucket: Tensor) -> tuple[list[Tensor], list[Tensor], list[tuple[Tensor, Tensor]]]:
+        """Move past the bytes that fit into a bucket.
+
+        Returns:
+            The bytes of each tensor, their places in the bucket, and the tensors that end in the bucket and are not
+            contiguous, each with the copy to which its bytes belong.
+        """
+        runs = []
+        counts = []
+        copied = []
+        room = bucket.numel()
+        while room and self._index < len(self._tensors):
+            tensor = self._tensors[self._index]
+            own = view = self._views[self._index]
+            if own is None:
+                if not self._position:
+                    self._dense = tensor.data.contiguous()
+                own = _view_bytes(self._dense)
+            size_bytes = tensor.nbytes
+            count = min(size_bytes - self._position, room)
+            runs.append(own if count == size_bytes else own[self._position : self._position + count])
+            counts.append(count)
+            room -= count
             self._position += count
-            yield own, bucket[offset : offset + count]
-            offset += count
-            if self._position == tensor.nbytes:
-                self._tensors.popleft()
+            if self._position == size_bytes:
+                self._index += 1
                 self._position = 0
+                if view is None:
+                    copied.append((tensor, self._dense))
+                    self._dense = torch.empty(0)
+        return runs, list(bucket[: sum(counts)].split_with_sizes(counts)), copied
+
+
+def _view_bytes(dense: Tensor) -> Tensor:
+    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+
+
+class _Route(NamedTuple):
+    """The streams between some shards and their whole tensors.
+
+    Attributes:
+        own: This rank's shards.
+        ranks: On the leader, each rank's parts of the whole tensors.
+        max_bytes: The size of the longest stream of any rank.
+        aliases: The memory of the shards and of the whole tensors, as it was when the streams were created.
+    """
+
+    own: _Stream
+    ranks: list[_Stream]
+    max_bytes: int
+    aliases: list[Tensor]
+
+    def has_memory_of(self, tensors: list[Tensor]) -> bool:
+        """Return whether the streams still refer to these tensors."""
+        return len(tensors) == len(self.aliases) and all(map(Tensor.is_set_to, tensors, self.aliases))
 
 
 class _Sharding(NamedTuple):
@@ -182,16 +247,18 @@ class _Sharding(NamedTuple):
 
     def max_bytes(self, shards: Mapping[str, Any]) -> int:
         """Return the size of the first rank's shards, which are the largest."""
+        size = self.size
         total = 0
         for shard in shards.values():
             if length := shard.shape[shard.placements[self.axis].dim]:
-                total += math.ceil(length / self.size) * shard.numel() // length * shard.element_size()
+                total += math.ceil(length / size) * shard.nbytes // length
         return total
 
     def split(self, shards: Mapping[str, Any], wholes: Mapping[str, Tensor]) -> list[_Stream]:
         """Return the parts of the whole tensors that each rank of `group` holds. The last ranks may hold none."""
-        chunks = [wholes[name].data.chunk(self.size, shard.placements[self.axis].dim) for name, shard in shards.items()]
-        return [_Stream(each[rank] for each in chunks if rank < len(each)) for rank in range(self.size)]
+        size = self.size
+        chunks = [wholes[name].data.chunk(size, shard.placements[self.axis].dim) for name, shard in shards.items()]
+        return [_Stream(each[rank] for each in chunks if rank < len(each)) for rank in range(size)]
 
 
 def _split_by_sharding(tensors: Mapping[str, Any]) -> tuple[Tensors, dict[_Sharding, Tensors]]:

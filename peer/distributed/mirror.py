@@ -99,7 +99,8 @@ class MirroredModel:
         self.reshard()
         if self._has_new_weights():
             check_unchanged(self._model, self._shards.weights, self._device)
-        self.buckets.gather({**self._shards.weights, **self._shards.buffers}, self.state.model_tensors)
+        shards = {**self._shards.weights, **self._shards.buffers}
+        self.buckets.gather(shards, self.state.model_tensors, is_repeated=True)
         self._has_gradients = False
 
     @torch.no_grad()

@@ -6,13 +6,15 @@ output is not a terminal. A line is marked as progress by logging it with `log_p
 
 from __future__ import annotations
 
+import atexit
+import gc
 import logging
 import math
 import os
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from threading import Event, RLock, Thread
 
 from peer.system.units import duration
@@ -145,9 +147,26 @@ activity = heartbeat.activity
 
 
 @contextmanager
-def loading_torch() -> Iterator[None]:
-    """Announce a block that imports torch, which can take minutes on a busy machine."""
-    if "torch" not in sys.modules:
+def loading_torch(is_announced: bool = True) -> Iterator[None]:
+    """Wrap the block in which a command imports torch, which can take minutes on a busy machine."""
+    is_first = "torch" not in sys.modules
+    if is_first and is_announced:
         logger.info("loading torch, which takes a few seconds")
-    with activity("loading torch"):
+    with activity("loading torch"), _sparing_garbage_collector() if is_first else nullcontext():
         yield
+
+
+@contextmanager
+def _sparing_garbage_collector() -> Iterator[None]:
+    """Keep the garbage collector away from all objects that exist at the end of a block, and from the process's exit.
+
+    Large libraries create about a million objects that live forever, and visiting them takes seconds. No reference
+    cycle among those objects is ever freed, so the block must end before any large tensor is created.
+    """
+    atexit.register(gc.freeze)
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()

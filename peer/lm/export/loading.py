@@ -24,6 +24,7 @@ from peer.net.records.summary import StateSummary
 from peer.progress.stage import Stage, Standing
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.checkpoints.checkpoint import LoadedCheckpoint
+from peer.replica.state import all_finite
 from peer.run.amendment_store import AmendmentStore
 from peer.system.files import expand_user
 from peer.system.home import RUN_FILE, Home
@@ -88,7 +89,8 @@ def load_model(path: Path, checkpoint_name: str | None = None, base: Path | None
         model = causal_lm.read_weights(origin, configs.resolve_config(str(path / CONFIG_FILE)), dtype)
         return LoadedModel(model, run, run.load_tokenizer(), run.run_id)
     found = checkpoint_weights(Home(path), run, checkpoint_name)
-    model = load_weights(run.initial_model(base), found.weights)
+    model = run.initial_model(base) if run.lora else causal_lm.build_for_loading(run.config, run.seed)
+    load_weights(model, found.weights)
     return LoadedModel(model, run, run.load_tokenizer(), run.run_id, found.round, Home(path).cache)
 
 
@@ -181,7 +183,7 @@ def load_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
     if wrong := wrong | (parameters.keys() - weights.keys()):
         raise ConfigError(f"'{min(wrong)}' is missing, unexpected or has the wrong shape; use the run's model")
     for name, weight in weights.items():
-        if name in parameters and not bool(torch.isfinite(weight).all()):
+        if name in parameters and not all_finite({name: weight}):
             raise ConfigError(f"'{name}' contains NaN or infinity because training diverged; use an earlier checkpoint")
         tensors[name].copy_(weight.detach())
     return model

@@ -93,7 +93,7 @@ def write_hf_folder(
 
 def _save_model(weights: Mapping[str, Tensor], config: dict[str, Any], tokenizer: Tokenizer, folder: Path) -> None:
     """Save the trained model in float32, without any other part of its base model."""
-    model: Any = load_weights(causal_lm.build_model(config, seed=0), weights)
+    model: Any = load_weights(causal_lm.build_for_loading(config, seed=0), weights)
     if configs.is_multimodal(config):
         config = config["text_config"] | {"model_type": model.config.model_type}
     for key, value in config.items():

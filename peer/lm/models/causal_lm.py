@@ -28,7 +28,7 @@ from peer.lm.models import configs, hub, quantization
 from peer.lm.models.configs import INIT_KEY, import_transformers, quiet_transformers
 from peer.lm.models.hub_client import SAFETENSORS_ADVICE
 from peer.lm.models.meta_models import build_within_limits, count_elements
-from peer.replica.state import hash_model, is_out_of_memory, state_of
+from peer.replica.state import all_finite, hash_model, is_out_of_memory, state_of
 from peer.system import memory
 from peer.system.units import size
 
@@ -68,6 +68,16 @@ class PortableRandomInit(TorchDispatchMode):  # type: ignore[no-untyped-call]
         return target
 
 
+class _SkipRandomInit(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """Dispatch mode that leaves a parameter uninitialized instead of drawing normal or uniform samples for it."""
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        aten = torch.ops.aten
+        if func in (aten.normal_.default, aten.uniform_.default) and isinstance(args[0], nn.Parameter):
+            return args[0]
+        return func(*args, **(kwargs or {}))
+
+
 def _numbers(args: tuple[Any, ...]) -> tuple[float, float]:
     # torch omits arguments that equal the default, which is (0, 1) for both distributions.
     given = args[1:]
@@ -83,12 +93,30 @@ def build_model(config: dict[str, Any], seed: int) -> torch.nn.Module:
     Raises:
         PeerError: If transformers rejects the config, or if the model is larger than this machine's memory.
     """
-    if (size_bytes := 4 * count_elements(build_on_meta(config))) > memory.max_bytes():
-        raise memory_error(torch.device("cpu"), f"the {size(size_bytes)} of the model's weights")
     if INIT_KEY in config:
-        with torch.random.fork_rng(devices=[]), torch.device("cpu"):
-            return _initialize_by_fan_in(_instantiate(config), seed)
-    with torch.random.fork_rng(devices=[]), torch.device("cpu"), PortableRandomInit(seed):
+        return _initialize_by_fan_in(build_for_loading(config, seed), seed)
+    _check_memory(build_on_meta(config))
+    return _build_on_cpu(config, seed, PortableRandomInit(seed))
+
+
+def build_for_loading(config: dict[str, Any], seed: int) -> torch.nn.Module:
+    """Like `build_model`, but the trained parameters that would be random are uninitialized, and must be overwritten.
+
+    Drawing them takes several times as long as loading them.
+    """
+    _check_memory(empty := build_on_meta(config))
+    if fixed_tensors(empty):  # Their values may depend on all samples that were drawn before them.
+        return _build_on_cpu(config, seed, PortableRandomInit(seed))
+    return _build_on_cpu(config, seed, _SkipRandomInit())  # type: ignore[no-untyped-call]
+
+
+def _check_memory(empty: nn.Module) -> None:
+    if (size_bytes := 4 * count_elements(empty)) > memory.max_bytes():
+        raise memory_error(torch.device("cpu"), f"the {size(size_bytes)} of the model's weights")
+
+
+def _build_on_cpu(config: dict[str, Any], seed: int, sampling: TorchDispatchMode) -> nn.Module:
+    with torch.random.fork_rng(devices=[]), torch.device("cpu"), sampling:
         # Avoid torch.manual_seed, because it also seeds the accelerator generators, which fork_rng does not restore.
         torch.default_generator.manual_seed(seed)
         return _instantiate(config)
@@ -261,7 +289,7 @@ def read_weights(
         # Copy the data, because the memory-mapped files may later be modified or deleted.
         tensor.data = tensor.data.clone()
     for name, value in trained_parameters(model).items():
-        if not bool(torch.isfinite(value).all()):
+        if not all_finite({name: value}):
             raise ConfigError(f"'{name}' in '{folder}' contains NaN or infinity; use another checkpoint")
     quantization.disable_cpu_inference_kernel(model)
     return model.train()

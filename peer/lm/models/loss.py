@@ -208,13 +208,10 @@ def _logits(hidden: Tensor, head: Tensor, cap: float | None) -> Tensor:
     return logits if cap is None else logits.div_(cap).tanh_().mul_(cap)
 
 
-def _chunk_gradients(
-    hidden: Tensor, head: Tensor, targets: Tensor, is_frozen: bool, cap: float | None
-) -> tuple[Any, ...]:
-    """Return the summed loss of a chunk and its gradients with respect to ``hidden`` and ``head``.
+def _chunk_gradients(hidden: Tensor, head: Tensor, targets: Tensor, cap: float | None) -> tuple[Tensor, Tensor]:
+    """Return the summed loss of a chunk and its gradient with respect to ``hidden @ head.T``.
 
-    If ``is_frozen`` is True, the gradient of ``head`` is not computed and 0 is returned instead. If ``cap`` is given,
-    the logits are soft-capped to cap × tanh(logits / cap).
+    If ``cap`` is given, the logits are soft-capped to cap × tanh(logits / cap).
     """
     logits = _logits(hidden, head, cap)
     log_probabilities = torch.log_softmax(logits, dim=1, dtype=torch.float32)
@@ -227,8 +224,15 @@ def _chunk_gradients(
         grad_logits = grad_logits - (torch.arange(len(head), device=head.device) == targets[:, None]).float()
     else:
         grad_logits.scatter_add_(1, targets[:, None], grad_logits.new_full((len(targets), 1), -1))
-    grad_logits = (grad_logits if slope is None else grad_logits.mul_(slope)).to(head.dtype)
-    return loss, grad_logits @ head, 0 if is_frozen else grad_logits.T @ hidden
+    return loss, (grad_logits if slope is None else grad_logits.mul_(slope)).to(head.dtype)
+
+
+def _add_product_(total: Tensor, left: Tensor, right: Tensor) -> None:
+    """Add a matrix product to a float32 sum. In float32, this needs no temporary matrix and no pass of its own."""
+    if left.dtype == total.dtype:
+        total.addmm_(left, right)
+    else:
+        total.add_(left @ right)
 
 
 class _ChunkedCrossEntropy(torch.autograd.Function):
@@ -245,10 +249,12 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
         hidden, head = hidden.detach().to(dtype), head.detach().to(dtype)
         for first in range(0, len(hidden), rows):
             chunk = slice(first, first + rows)
-            loss, grad_hidden[chunk], grad_chunk = chunk_gradients(hidden[chunk], head, targets[chunk], is_frozen)
+            loss, grad_logits = chunk_gradients(hidden[chunk], head, targets[chunk])
             total += loss
-            grad_head += grad_chunk
-            del grad_chunk  # Free this gradient before the next chunk's gradient is allocated.
+            grad_hidden[chunk] = grad_logits @ head
+            if not is_frozen:
+                _add_product_(grad_head, grad_logits.T, hidden[chunk])
+            del grad_logits  # Free this gradient before the next chunk's logits are allocated.
         ctx.save_for_backward(grad_hidden, grad_head)
         return total / len(hidden)
 

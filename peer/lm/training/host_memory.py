@@ -17,7 +17,7 @@ from math import prod
 import torch
 from torch import nn
 
-from peer.averaging.codec import CODECS
+from peer.averaging.codec import CODECS, ESTIMATE_CODEC, ONE_BIT_CODECS, Codec, OneBitCodec
 from peer.errors import ConfigError
 from peer.lm.device import Backend
 from peer.lm.manifest import Manifest
@@ -115,10 +115,9 @@ def training_need(run: Manifest, backend: Backend, processes: int = 1, gpu_bytes
     model = _ModelSize.of(run)
     sizes = placement.state_sizes(run.inner, model.trained_shapes)
     weights_bytes = model.weights_bytes(backend.dtype if run.lora else torch.float32, run.is_4bit)
-    legs = CODECS[run.exchange.codec].leg_bytes((1, model.trained))
+    codecs = CODECS[run.exchange.codec], ONE_BIT_CODECS[run.exchange.codec]
     parts = {
-        # Each slice is in one exchange at a time, and a leg is copied once when its batches are joined.
-        "exchanges": sum(legs) + max(legs),
+        "exchanges": max(_exchange_bytes(codec, model.trained) for codec in codecs),
         "state transfers": model.transfer_bytes,
         "checkpoints": staging.MIN_HOST_BYTES,
         "initial optimizer state": sum(sizes["resident"].values()),
@@ -149,6 +148,14 @@ def training_need(run: Manifest, backend: Backend, processes: int = 1, gpu_bytes
     parts = max(parts, loading, key=lambda each: sum(each.values()))
     parts["program"] = processes * (PROCESS_BYTES + GPU_RUNTIME_BYTES)
     return MemoryNeed(f"training {run.model} on a GPU", parts, advice)
+
+
+def _exchange_bytes(codec: Codec, elements: int) -> int:
+    """Return the memory of all exchanges that can be open. Each slice is in one exchange at a time."""
+    shape = 1, elements
+    legs = codec.leg_bytes(shape)
+    estimate_bytes = ESTIMATE_CODEC.leg_bytes(shape)[2] if isinstance(codec, OneBitCodec) else 0
+    return sum(legs) + estimate_bytes + max(legs)  # A leg is copied once when its batches are joined.
 
 
 def _advise_smaller(run: Manifest, model: _ModelSize) -> str:
