@@ -29,7 +29,7 @@ PYTEST := $(BIN)/pytest --no-loadscope-reorder -rfEs $(if $(EXPECTED_SKIPS),--ex
 # The oldest protoc that pyproject.toml supports. Newer runtimes accept its output, but not vice versa.
 PROTOC := grpcio-tools==1.70.0 setuptools<81
 
-.PHONY: swarm install test test-all lint site docs wire lock clean
+.PHONY: swarm install test test-all test-release lint site docs wire lock clean
 .PHONY: test-fast test-slow test-daemons test-portable test-all-virtual test-all-realtime test-all-serial
 
 swarm: $(VENV)/installed
@@ -51,11 +51,10 @@ test-slow: $(VENV)/installed-dev
 test-daemons: $(VENV)/installed-dev
 	$(PYTEST) -n 2 --dist loadgroup -m realtime -v \
 		tests/lm/daemon/test_running_swarm.py tests/lm/daemon/test_processes.py tests/lm/daemon/test_nat_traversal.py \
-		tests/lm/daemon/test_auxiliary_daemon.py tests/monitoring/dashboard tests/distributed/test_jobs.py \
+		tests/monitoring/dashboard tests/distributed/test_jobs.py \
 		tests/distributed/test_pytorch.py tests/organizing/test_runbook.py \
 		'tests/scripts/test_scripts.py::test_two_peers_resume_and_end_on_one_model_that_beats_one_peer[lstm]' \
-		tests/gpu/test_readme.py::test_three_peers_on_a_card_with_a_desktop_end_on_one_model \
-		tests/gpu/test_readme.py::test_a_game_pauses_a_peer
+		tests/gpu/test_readme.py::test_three_peers_on_a_card_with_a_desktop_end_on_one_model
 
 # Fast tests that need nothing of Linux: the arithmetic, checkpoints, TLS and gRPC, and whole peers of the library.
 test-portable: $(VENV)/installed-dev
@@ -64,7 +63,7 @@ test-portable: $(VENV)/installed-dev
 		tests/membership tests/net/test_tls.py tests/net/test_wire.py tests/library/test_swarm.py
 
 # Real daemons keep training while a test waits for them, so they would slow down the tests that only compute.
-# This takes hours, so a part that fails does not keep the others from running.
+# This takes long, so a part that fails does not keep the others from running.
 test-all: lint
 	@$(BIN)/python -m tests.support.leftovers \
 		$(MAKE) --no-print-directory -j 1 -k test-all-virtual test-all-realtime test-all-serial
@@ -76,7 +75,11 @@ test-all-realtime: $(VENV)/installed-dev
 	$(PYTEST) -n 4 --dist loadgroup -m 'realtime and not serial'
 
 test-all-serial: $(VENV)/installed-dev
-	$(PYTEST) -m serial
+	$(PYTEST) -m 'serial and not release'
+
+# Thirty daemons rehearse a whole run, and peerloom races its rivals. This takes about 45 minutes on an idle machine.
+test-release: $(VENV)/installed-dev
+	$(PYTEST) -m release
 
 lint: $(VENV)/installed-dev
 	$(BIN)/ruff format --check .

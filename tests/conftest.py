@@ -102,7 +102,9 @@ def pytest_timeout_set_timer() -> Generator[None, object, object]:
 
 LONGEST = (
     "compose/test_swarm",
-    "wan/test_throughput",
+    "test_runbook",
+    "slurm/test_recipe",
+    "test_leaks",
     "test_peer_swarm",
     "test_tutorial",
     "test_examples",
@@ -112,7 +114,7 @@ LONGEST = (
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Add the implied markers, and run the slowest files first, so that all workers finish at about the same time."""
     for item in items:
-        for marker, implied in [("serial", "realtime"), ("realtime", "slow"), ("long", "slow")]:
+        for marker, implied in [("release", "serial"), ("serial", "realtime"), ("realtime", "slow"), ("long", "slow")]:
             if item.get_closest_marker(marker):
                 item.add_marker(implied)
         if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):

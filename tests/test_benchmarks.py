@@ -52,7 +52,9 @@ def test_two_variants_run_in_alternating_order() -> None:
     assert pairs == [(2.0, 1.0)] * 3
 
 
-@pytest.mark.parametrize("name", ["speedup", "grids/home_swarm", "grids/nodes", "grids/projection", "grids/published"])
+@pytest.mark.parametrize(
+    "name", ["speedup", "grids/home_swarm", "grids/nodes", "grids/projection", "grids/published", "grids/rival"]
+)
 def test_the_simulator_accepts_the_experiments(name: str) -> None:
     grid = Grid.load(ROOT / "benchmarks" / f"{name}.toml")
     for experiment in grid.experiments:
@@ -83,12 +85,23 @@ def test_the_readme_lists_exactly_the_benchmarks_that_exist() -> None:
     assert sorted(re.findall(r"(?m)^\| \[(\w+)\.py\]", readme)) == COMMANDS
 
 
+PRINT_HELP = """
+import contextlib, io, runpy, sys
+
+for path in sys.argv[1:]:
+    sys.argv = [path, "--help"]
+    with contextlib.redirect_stdout(io.StringIO()) as text, contextlib.suppress(SystemExit):
+        runpy.run_path(path, run_name="__main__")
+    if "--json" in text.getvalue():
+        print(path)
+"""
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("name", COMMANDS)
-def test_every_benchmark_has_help(name: str) -> None:
-    ended = run(name, "--help")
-    assert ended.returncode == 0, ended.stderr
-    assert "--json" in ended.stdout
+def test_every_benchmark_has_help() -> None:
+    paths = [f"{name}.py" for name in COMMANDS]
+    ended = fork_server.run([sys.executable, "-c", PRINT_HELP, *paths], DEADLINE_S, cwd=ROOT / "benchmarks")
+    assert ended.stdout.split() == paths, ended.stderr
 
 
 @pytest.mark.slow
@@ -177,7 +190,7 @@ def test_the_race_repeats_the_methods_that_end_up_best(
     assert sorted(row["method"] for row in found) == sorted(repeated)
 
 
-@pytest.mark.serial
+@pytest.mark.release
 @pytest.mark.parametrize("method", ["peerloom", "hivemind", "ddp"])
 def test_a_contestant_of_the_race_learns_despite_a_crash(method: str) -> None:
     if missing := missing_requirement():
@@ -191,7 +204,7 @@ def test_a_contestant_of_the_race_learns_despite_a_crash(method: str) -> None:
     assert row["curve"][0] > row["curve"][-1] == row["loss"]
 
 
-@pytest.mark.serial
+@pytest.mark.release
 @pytest.mark.timeout(3000)
 @pytest.mark.parametrize("public_node", [(), ("--auxiliary",)], ids=["bootstrap", "auxiliary"])
 def test_a_rehearsal_beats_the_fastest_machine_and_raises_no_alarm(

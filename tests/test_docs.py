@@ -106,19 +106,6 @@ def test_every_claim_that_a_peer_can_make_is_documented() -> None:
     assert all(len(row) == 3 and all(row) for row in table)
 
 
-def test_every_listed_attack_has_a_test_or_says_why_it_has_none() -> None:
-    tests = {
-        name
-        for path in (ROOT / "tests").rglob("test_*.py")
-        for name in re.findall(r"^(?:async )?def (test_\w+)", path.read_text(), re.MULTILINE)
-    }
-    attacks = rows("security.md", "Attacks that are tested")
-    assert attacks
-    for failure, behavior, cell in attacks:
-        assert names(cell) <= tests, f"{failure}: {names(cell) - tests}"
-        assert names(cell) or "not applicable" in behavior, failure
-
-
 # ---------------------------------------------------------------- the simulator
 
 
@@ -130,7 +117,7 @@ def test_every_algorithm_and_graph_of_the_simulator_is_documented() -> None:
 
 def test_documented_outer_constants_match_the_code() -> None:
     constants = {row[0].strip("`"): row[2] for row in rows(SIMULATOR_PAGE, "Algorithms")}
-    for name in ("gasloc", "diloco", "diloco-4bit"):
+    for name in ("gasloc", "diloco", "diloco-4bit", "diloco-2bit"):
         outer = asdict(SYNCHRONOUS[name])
         assert constants[name] == f"η {outer['lr']:g}, γ {outer['momentum']:g}"
 

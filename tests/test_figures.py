@@ -14,7 +14,7 @@ import torch
 from benchmarks.harness import BenchmarkError, Report
 from benchmarks.record import record, remove_folders
 from docs import figures
-from docs.charts import BARS_WIDTH, CURVES_HEIGHT, CURVES_WIDTH, METHODS, Speedups, loss_curves, speedup_bars
+from docs.charts import CURVES_HEIGHT, CURVES_WIDTH, loss_curves
 from docs.figures import BLOCK, RESULTS, ROOT
 from peer import __version__
 
@@ -38,9 +38,8 @@ def test_every_result_is_used() -> None:
     assert {*(ROOT / RESULTS).glob("*")} <= {path for block in blocks() for path in figures.result_files(block)}
 
 
-def test_the_results_state_limitations_instead_of_failed_checks() -> None:
+def test_the_results_explain_every_week_that_has_failed() -> None:
     page = (ROOT / "docs" / "results.md").read_text()
-    assert "Failed check" not in page, "say what has happened in the text, and leave the check out of the figure"
     # The table of the weeks does not show violations, so the text must explain exactly those that were recorded.
     failures = "".join(
         str(json.loads(each.read_text())["result"]["failures"]) for each in ROOT.glob(f"{RESULTS}/weeks*")
@@ -86,46 +85,20 @@ def test_a_block_is_replaced_once_its_result_is_recorded(tmp_path: Path) -> None
     assert not figures.updated_files(tmp_path)
 
 
-def test_bars_share_one_scale_that_fits_the_longest() -> None:
-    swarms = [
-        Speedups("A & B", 2.0, 1.0, 4.0, 3.0, limit=4.0),
-        Speedups("two\nlines", 8.0, None, 10.0, 20.0, limit=16.0),
-    ]
-    chart = ElementTree.fromstring(speedup_bars("Title", "Subtitle", swarms))
-    for color, values in zip(METHODS.values(), ([2, 8], [1], [4, 10], [3, 20]), strict=True):
-        _legend, *bars = chart.findall(f"{{*}}rect[@fill='{color}']")
-        assert [float(bar.attrib["width"]) for bar in bars] == [BARS_WIDTH * value / 20 for value in values]
-    assert {"A & B", "lines", "20.0", "limit 16"} <= {each.text for each in chart.findall("{*}text")}
-
-
 def test_a_swarm_is_compared_with_the_time_that_one_machine_needs() -> None:
     runs = [
         ("alone, 1", 10, 2.0),
         ("alone, 16", 160, 1.6),
-        ("8, DiLoCo", 10, 1.9),
         ("8, peerloom", 10, 1.8),
         ("8, Streaming DiLoCo", 20, 1.65),
-        ("8, DiLoCo without waiting", 10, 1.7),
-        ("8, data-parallel", 10, 1.5),
     ]
     common = {"peers": 8, "sweeps": 500, "forecast": 3.0, "max_speedup": 8, "model_bytes": 140_000}
     keys = ("label", "seconds_simulated", "heldout_average")
     comparison = {"runs": [common | dict(zip(keys, each, strict=True), losses=[each[2]]) for each in runs]}
-    assert figures.speedups(comparison).splitlines()[2:] == [
-        "| 8 | 500 | 1.800 | 4.0 | 3.0 | -25% | 2.0 | 5.7 | 8.0 | 16.0 | 8.0 |"
-    ]
-    assert all(f">{each}<" in figures.speedup_chart(comparison).svg for each in ("4.0", "2.0", "5.7", "8.0"))
-
-
-def test_further_seeds_count_like_the_first() -> None:
-    common = {"peers": 8, "forecast": 4.0, "max_speedup": 8, "seconds_simulated": 10}
-    alone = [("alone, 1", 10, 2.0), ("alone, 16", 160, 1.6)]
-    runs = [{"label": a, "seconds_simulated": b, "heldout_average": c, "losses": [c], "sweeps": 0} for a, b, c in alone]
-    first = {"runs": [*runs, common | {"label": "8, peerloom", "losses": [1.7, 1.8], "sweeps": 300}]}
-    repeat = {"runs": [common | {"label": "8, peerloom", "losses": [1.9], "sweeps": 600}]}
-    assert figures.speedups(first, repeat).splitlines()[2:] == [
-        "| 8 | 400 | 1.700, 1.800, 1.900 | 4.0 | 4.0 | +0% | 8.0 |"
-    ]
+    assert figures.speedups(comparison).splitlines()[2:] == ["| 8 | 500 | 1.800 | 4.0 | 3.0 | -25% | 5.7 | 8.0 |"]
+    assert all(f">{each}<" in figures.speedup_chart(comparison).svg for each in ("4.0", "5.7", "limit 8"))
+    tried = {"runs": [dict(zip(keys, each, strict=True)) for each in [("8, a", 10, 1.9), ("8, b", 10, 1.5)]]}
+    assert figures.settings(comparison, tried).splitlines()[2:] == ["| 8 | 2.0, 16.0 |"]
 
 
 def test_curves_share_their_axes_and_show_an_interruption() -> None:

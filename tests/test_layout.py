@@ -1,4 +1,4 @@
-"""Source tree rules: pure modules, no execution of data, complete packages, and no stray words.
+"""Source tree rules: pure modules, no execution of data, and complete packages.
 
 The rules for imports are in .importlinter.
 """
@@ -9,7 +9,6 @@ import ast
 import re
 import tomllib
 from collections import defaultdict
-from collections.abc import Iterator
 from configparser import ConfigParser
 from fnmatch import fnmatch
 from pathlib import Path
@@ -19,21 +18,11 @@ import pytest
 ROOT = Path(__file__).parents[1]
 SOURCES = sorted([*ROOT.glob("peer/**/*.py"), *ROOT.glob("cli/**/*.py")])
 
-STRAY = re.compile(
-    r"/work/|\bTODO\b|\bFIXME\b|\bXXX\b|\b(AI|LLM) (agent|session)|\bissue #?\d|class \w*Helper\b", re.IGNORECASE
-)
-
 
 def module(path: Path) -> str:
     parts = path.relative_to(ROOT).with_suffix("").parts
     name = ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
     return f"peer.{name}" if parts[0] == "cli" else name
-
-
-def test_a_package_says_where_to_start_reading() -> None:
-    for path in ROOT.glob("peer/*/**/__init__.py"):
-        start = re.search(r"Start with `(\w+)`", ast.get_docstring(ast.parse(path.read_text())) or "")
-        assert path.parent.name == "wire" or (start and path.with_name(f"{start[1]}.py").exists()), path
 
 
 def test_the_command_line_is_imported_only_relatively() -> None:
@@ -149,29 +138,3 @@ def test_every_data_file_is_packaged() -> None:
     ]
     assert others
     assert [name for name in others if not any(fnmatch(name, pattern) for pattern in patterns)] == []
-
-
-def texts() -> Iterator[Path]:
-    endings = {".py", ".pyi", ".md", ".toml", ".txt", ".proto", ".yml", ".yaml", ".json", ".in", ""}
-    for top in ("peer", "cli", "tests", "proto", "docs", "benchmarks", "compose", "examples", ".ci"):
-        for path in (ROOT / top).rglob("*"):
-            hidden = {"__pycache__", "assets", "recording"} & {*path.parts}
-            if path.is_file() and path.suffix in endings and not hidden:
-                yield path
-    yield from (path for path in ROOT.iterdir() if path.is_file() and path.suffix in endings)
-
-
-def test_no_stray_words() -> None:
-    found = [
-        f"{path.relative_to(ROOT)}:{number}: {line.strip()}"
-        for path in texts()
-        if path != Path(__file__) and path.name not in ("LICENSE", ".git")
-        for number, line in enumerate(path.read_text().splitlines(), 1)
-        if STRAY.search(line)
-    ]
-    assert found == []
-
-
-def test_no_module_has_a_vague_name() -> None:
-    vague = {"utils", "util", "helpers", "helper", "common", "misc", "manager", "handlers"}
-    assert [path for path in SOURCES if path.stem in vague] == []

@@ -43,13 +43,13 @@ jobs:
       - run: make swarm PYTHON=python ARGS="--peers 2 --rounds 2 --device cpu"
       - run: make test-portable PYTHON=python EXPECTED_SKIPS="reads /proc|no disk can be mounted"
 
-  # Together, these jobs run `make test-all`.
+  # Together, these jobs run `make test-all test-release`.
   long:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     strategy:
       fail-fast: false
       matrix:
-        targets: [lint test-all-virtual, test-all-realtime, test-all-serial]
+        targets: [lint test-all-virtual, test-all-realtime, test-all-serial, test-release]
     uses: ./.github/workflows/linux.yml
     with:
       targets: ${{ matrix.targets }}

@@ -83,6 +83,7 @@ class _ShapedStream(FaultyStream):
         self._round_trip_s = round_trip_s
         self._window_bytes = INITIAL_WINDOW_BYTES
         self._in_flight: deque[tuple[float, int]] = deque()  # time of the acknowledgment, and size
+        self._acked_bytes = 0
         self._opens_s = 0.0
         self._sent_bytes = 0
 
@@ -95,8 +96,9 @@ class _ShapedStream(FaultyStream):
         await self._network.limits.wait_to_send(size_bytes, asyncio.Future())
         left_s = self._network.transmit(size_bytes)
         # The socket buffers what the congestion window holds back.
-        while self._in_flight and sum(size for _, size in self._in_flight) + size_bytes > self._window_bytes:
+        while self._in_flight and self._sent_bytes - self._acked_bytes + size_bytes > self._window_bytes:
             acked_s, acked_bytes = self._in_flight.popleft()
+            self._acked_bytes += acked_bytes
             self._window_bytes += acked_bytes
             self._opens_s = acked_s
         left_s = max(left_s, self._opens_s)

@@ -186,12 +186,12 @@ async def test_scripts_project_each_group_in_one_exchange_at_a_time_and_end_on_o
     hold, held = OpenExchanges.hold, list[list[int]]()
     monkeypatch.setattr(OpenExchanges, "hold", checked_hold)
     swarm = MemorySwarm(
-        tmp_path, peer.Run("projected", rounds=8, round_seconds=10, exchange=peer.ExchangeConfig(rank=RANK))
+        tmp_path, peer.Run("projected", rounds=3, round_seconds=10, exchange=peer.ExchangeConfig(rank=RANK))
     )
     for name in ("ann", "ben", "cat", "dan"):
         script = Script(swarm, name, max_upload="100kbit")  # Equal uploads make the peers take turns in a fixed cycle.
         torch.manual_seed(0)
-        script.model = nn.Sequential(*(nn.Linear(*each) for each in [(64, 256), (256, 256), (256, 256), (256, 64)]))
+        script.model = nn.Sequential(*(nn.Linear(*each) for each in [(64, 128), (128, 128), (128, 128), (128, 64)]))
         script.loss_of = loss_of
         script.lr = 1e-3
     assert all((await swarm.end()).values())

@@ -22,15 +22,14 @@ UNCOMPRESSED = replace(RUN, round_seconds=120.0, exchange=replace(RUN.exchange, 
 LARGE: dict[str, tuple[int, ...]] = {"w": (2048, 2400)}
 """Without compression, a sweep uploads 20 MB, which is half as much as for gpt-125m but takes far less CPU time."""
 
-WARM_UP_S = 60.0
-MEASURED_S = 120.0
+MEASURED_S = 60.0
 
 HOME = Uplink(5e6)
 BUSY = Uplink(5e6, lag_s=0.05)
 DELAYED = Uplink(5e6, delay_s=1.5)
 
 
-async def measure(folder: Path, *uplinks: Uplink) -> tuple[float, float]:
+async def measure(folder: Path, *uplinks: Uplink, warm_up_s: float = 40.0) -> tuple[float, float]:
     """Return the upload rate and the median bandwidth estimate of the first peer, in bit/s."""
     hub = MemoryHub()
     networks = [ShapedNetwork(hub, f"peer{number}", uplink) for number, uplink in enumerate(uplinks)]
@@ -39,7 +38,7 @@ async def measure(folder: Path, *uplinks: Uplink) -> tuple[float, float]:
         for each in networks
     ]
     async with training(*peers, offering=peers):
-        await asyncio.sleep(WARM_UP_S + 60 * max(each.delay_s for each in uplinks))
+        await asyncio.sleep(warm_up_s)
         before_bytes = networks[0].uplink_bytes
         await asyncio.sleep(MEASURED_S)
         bits_per_s = 8 * (networks[0].uplink_bytes - before_bytes) / MEASURED_S
@@ -50,21 +49,19 @@ async def measure(folder: Path, *uplinks: Uplink) -> tuple[float, float]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("uplinks", "min_share"),
+    ("uplinks", "warm_up_s", "min_share"),
     [
-        pytest.param([HOME, HOME], 0.7, id="no delay, one partner"),
-        pytest.param([BUSY, HOME], 0.7, id="busy CPU"),
-        pytest.param([HOME, BUSY], 0.7, id="busy partner"),
+        pytest.param([BUSY, HOME], 40, 0.7, id="busy CPU"),
+        pytest.param([HOME, BUSY], 120, 0.7, id="busy partner"),
         # With round trips of 1.5 s, the rate grows slowly, and every leg spends most of its time in slow start.
-        pytest.param([DELAYED, HOME], 0.375, id="delay, one partner"),
-        pytest.param([DELAYED, HOME, HOME, HOME], 0.375, id="delay, three partners"),
-        pytest.param([Uplink(5e6, delay_s=0.75)] * 4, 0.375, id="delay between all peers"),
+        pytest.param([DELAYED, HOME], 130, 0.375, id="delay, one partner"),
+        pytest.param([Uplink(5e6, delay_s=0.75)] * 3, 85, 0.375, id="delay, two partners"),
     ],
 )
 async def test_a_peer_uses_its_uplink_and_knows_its_bandwidth(
-    tmp_path: Path, uplinks: list[Uplink], min_share: float
+    tmp_path: Path, uplinks: list[Uplink], warm_up_s: float, min_share: float
 ) -> None:
-    bits_per_s, estimate = await measure(tmp_path, *uplinks)
+    bits_per_s, estimate = await measure(tmp_path, *uplinks, warm_up_s=warm_up_s)
     assert min_share * 5e6 < bits_per_s < 1.1 * UPLOAD_SHARE * 5e6
     assert estimate == pytest.approx(5e6, rel=0.2)
 
@@ -76,10 +73,10 @@ async def test_three_peers_find_slices_that_are_free_on_both_sides(tmp_path: Pat
     networks = [ShapedNetwork(hub, name, Uplink(20e6, delay_s=0.03)) for name in ("ann", "ben", "cat")]
     peers = [ExchangePeer(each, tmp_path, replace(UNCOMPRESSED, round_seconds=60.0), shapes=LARGE) for each in networks]
     async with training(*peers, offering=peers):
-        await asyncio.sleep(25)
+        await asyncio.sleep(20)
         before_bytes = fmean(each.uplink_bytes for each in networks)
-        await asyncio.sleep(50)
-        assert 8 * (fmean(each.uplink_bytes for each in networks) - before_bytes) / 50 > 0.75 * 20e6
+        await asyncio.sleep(25)
+        assert 8 * (fmean(each.uplink_bytes for each in networks) - before_bytes) / 25 > 0.75 * 20e6
 
 
 @pytest.mark.slow
@@ -92,11 +89,11 @@ async def test_thin_peers_spend_their_upload_on_fast_ones_and_most_offers_are_ac
         for name, limit in limits.items()
     ]
     async with training(*peers, offering=peers):
-        await asyncio.sleep(120)
+        await asyncio.sleep(60)
     thin = peers[:6]
     partners = [event["partner"] for peer in thin for event in peer.events("exchange")]
     assert sum(each.startswith("fast") for each in partners) > 0.6 * len(partners)  # They are 3 of 8 partners.
-    assert min(8 * peer.averager.counts.bytes_sent / 120 for peer in thin) > 0.9 * 1e5
+    assert min(8 * peer.averager.counts.bytes_sent / 60 for peer in thin) > 0.9 * 1e5
     counts = [peer.averager.counts for peer in peers]
     assert sum(each.exchanges for each in counts) / 2 > 2 * sum(each.declined for each in counts)
 

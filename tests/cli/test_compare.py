@@ -81,7 +81,7 @@ def test_a_killed_comparison_leaves_no_process(tmp_path: Path, processes: Proces
 
 def test_invalid_run_is_reported_before_any_simulation_starts(tmp_path: Path) -> None:
     (tmp_path / "grid.toml").write_text('[[run]]\nlabel = "a"\nconfig = { n_head = 3 }\n')
-    with pytest.raises(ConfigError, match="run 'a': transformers cannot build a model"):
+    with pytest.raises(ConfigError, match="run 'a': transformers"):
         simulate(tmp_path, "compare", "grid.toml")
     assert [path.name for path in tmp_path.iterdir()] == ["grid.toml"]
 

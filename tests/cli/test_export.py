@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -112,9 +113,9 @@ def test_corrupted_checkpoint_is_skipped_with_a_warning(home: Home, tmp_path: Pa
 
 
 def test_missing_peer_or_checkpoint_is_an_actionable_error(home: Home, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=f"no peer has trained in home '{tmp_path}/none' yet; start one with: peer j"):
+    with pytest.raises(ConfigError, match=f"{tmp_path}/none.*peer join"):
         export(tmp_path / "out", "--home", tmp_path / "none")
-    with pytest.raises(ConfigError, match=f"there is no checkpoint in home '{home.path}' yet; wait until the peer has"):
+    with pytest.raises(ConfigError, match=f"no checkpoint.*{home.path}"):
         export(tmp_path / "out", "--home", home.path)
     assert list(tmp_path.iterdir()) == [home.path]
 
@@ -145,7 +146,7 @@ def test_the_card_has_the_measured_loss_and_warns_of_an_untrained_model(
     assert f"{loss:.4f} on" in card and f"{loss:.4f} on" in printed and "secret" not in card
     export(tmp_path / "unmeasured", "--home", home.path, "--no-eval")
     unmeasured = (tmp_path / "unmeasured" / "README.md").read_text()
-    assert "3.0000, recorded during training at round 3" in unmeasured and "how many tokens" in unmeasured
+    assert re.search(r"3\.0000.*during training.*round 3", unmeasured) and "how many tokens" in unmeasured
     save(home, round=4, scale=0.0)
     export(tmp_path / "zeros", "--home", home.path, *data)
     assert "untrained" in messages[-1] and "untrained" in (tmp_path / "zeros" / "README.md").read_text()
@@ -202,7 +203,7 @@ def test_contradictory_flags_are_refused(tmp_path: Path) -> None:
 
 def test_missing_bootstrap_or_run_is_an_actionable_error(home: Home, tmp_path: Path) -> None:
     out = tmp_path / "out"
-    with pytest.raises(ConfigError, match="no bootstrap address is known; pass the address of a node or a peer"):
+    with pytest.raises(ConfigError, match="no bootstrap address"):
         export(out, "--swarm", "--home", home.path)
     with pytest.raises(ConfigError, match="join link"):
         export(out, "--swarm", "--home", tmp_path / "none")

@@ -63,9 +63,9 @@ def test_sampling_is_random_by_default_and_reproducible_with_a_seed(home: Home) 
 
 
 def test_missing_model_is_an_actionable_error(home: Home, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"no checkpoint in home .* yet; wait until"):
+    with pytest.raises(ConfigError, match=r"no checkpoint"):
         generate("Once", "--home", home.path)
-    with pytest.raises(ConfigError, match=r"neither a peer's home nor a model's folder.*; check the path, or start"):
+    with pytest.raises(ConfigError, match=r"neither.*home.*folder"):
         generate("Once", "--home", tmp_path / "none")
     with pytest.raises(UsageError, match="--model or --home"):
         generate("Once", "--home", home.path, "--model", "hf:openai-community/gpt2")

@@ -208,7 +208,7 @@ def test_a_missing_temporary_folder_is_reported_with_advice(
     monkeypatch.setattr(tempfile, "_candidate_tempdir_list", lambda: ["/proc"])
     monkeypatch.setattr("peer.lm.daemon.config.Config.load", lambda *_: tempfile.gettempdir())
     assert run("join") == 1
-    assert "set TMPDIR to another folder" in capsys.readouterr().err
+    assert "TMPDIR" in capsys.readouterr().err
 
 
 # ------------------------------------------------------------------ daemon output

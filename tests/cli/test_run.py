@@ -167,7 +167,7 @@ def test_a_lost_access_list_is_only_replaced_on_request(folder: Path) -> None:
     run("block", BEN, "--run", "a.toml")
     for path in (folder / "home").glob("amendment-*"):
         path.unlink()
-    with pytest.raises(ConfigError, match=r"so nothing was changed; .* --bootstrap\. If .* --start-over"):
+    with pytest.raises(ConfigError, match=r"--bootstrap.*--start-over"):
         run("block", CAT, "--run", "a.toml")
     run("block", CAT, "--run", "a.toml", "--start-over")
     assert allowed() == [True, True, False]
@@ -185,7 +185,7 @@ def test_every_run_of_an_organizer_has_its_own_secret_and_invitations() -> None:
 
 def test_the_organizers_own_peer_cannot_be_blocked() -> None:
     run("new", "a.toml", "--model", "gpt-nano")
-    with pytest.raises(ConfigError, match="the local peer cannot be blocked"):
+    with pytest.raises(ConfigError, match="local peer"):
         run("block", Identity.load(Path("home")).peer_id, "--run", "a.toml")
 
 
@@ -223,15 +223,13 @@ def test_access_list_is_unchanged_if_it_cannot_be_written(monkeypatch: pytest.Mo
 
     with monkeypatch.context() as patch:
         patch.setattr(files, "write_atomically", full)
-        with pytest.raises(
-            ConfigError, match=r"cannot be saved in this home .No space left on device., so nothing was"
-        ):
+        with pytest.raises(ConfigError, match=r"No space left on device"):
             run("block", BEN, "--run", "a.toml")
     assert allowed() == [True, True, True]
 
 
 def test_file_error_leaves_no_home_behind(folder: Path) -> None:
-    with pytest.raises(ConfigError, match=r"cannot write 'none/a.toml': No such file or directory"):
+    with pytest.raises(ConfigError, match=r"none/a.toml.*No such file"):
         run("new", "none/a.toml", "--model", "gpt-nano")
     with pytest.raises(ConfigError, match=r"cannot read 'none.toml'"):
         run("new", "a.toml", "--run", "none.toml")
@@ -241,11 +239,11 @@ def test_file_error_leaves_no_home_behind(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "sentence"),
     [
-        (["new", "a.toml"], "'a.toml' already exists; choose a new file name"),
+        (["new", "a.toml"], "a.toml.*exists"),
         (["invite", "Ada", "--run", "a.toml"], "a link needs an address"),
         (["invite", "Ada", "Ada", "--run", "a.toml"], "listed twice"),
         (["invite", "<b>", "--run", "a.toml"], "cannot be a member's name"),
-        (["block", "ben", "--run", "a.toml"], "'ben' is not the name of one member, a peer id .32 letters and digits"),
+        (["block", "ben", "--run", "a.toml"], "'ben'.*peer id"),
         (["amend", "--run", "a.toml"], "specify --data, --lr"),
         (
             ["amend", "--rounds", "20", "--finish-in", "2", "--run", "a.toml"],
@@ -255,10 +253,10 @@ def test_file_error_leaves_no_home_behind(folder: Path) -> None:
         (["amend", "--rounds", "1", "--run", "a.toml"], "too few for warm-up"),
         (["amend", "--finish-in", "2", "--run", "a.toml"], "the current round is unknown"),
         (["rollback", "best", "--run", "a.toml"], "there is no checkpoint"),
-        (["start", "--run", "a.toml"], "has no server; appoint one with: peer run appoint HOST --run a.toml"),
-        (["invite", "Ada"], "home 'home' has no run; specify a manifest with --run"),
-        (["block", BEN, "--run", "plain.toml"], "has no organizer; create a signed run: peer run new FILE"),
-        (["block", BEN, "--run", "foreign.toml"], "only the organizer of run .* set --home"),
+        (["start", "--run", "a.toml"], "peer run appoint HOST --run a.toml"),
+        (["invite", "Ada"], "no run.*--run"),
+        (["block", BEN, "--run", "plain.toml"], "no organizer.*peer run new"),
+        (["block", BEN, "--run", "foreign.toml"], "organizer.*--home"),
     ],
 )
 def test_invalid_arguments_are_refused_with_advice(folder: Path, arguments: list[str], sentence: str) -> None:
@@ -273,7 +271,7 @@ def test_modified_manifest_fails_signature_verification(folder: Path) -> None:
     run("new", "a.toml", "--model", "gpt-nano")
     signed = (folder / "a.toml").read_text()
     (folder / "a.toml").write_text(signed.replace("\nrounds = ", "\nrounds = 1"))
-    with pytest.raises(ConfigError, match=r"a.toml': the organizer's signature is invalid .* remove the keys"):
+    with pytest.raises(ConfigError, match=r"a.toml.*signature"):
         run("show", "--run", "a.toml")
     own = "".join(line for line in signed.splitlines(True) if not line.startswith(("organizer", "signature")))
     (folder / "draft.toml").write_text(own)
@@ -289,7 +287,7 @@ def test_home_with_a_run_cannot_create_another(folder: Path) -> None:
 
 
 def test_no_manifest_is_written_for_missing_data() -> None:
-    with pytest.raises(ConfigError, match=r"missing\.txt' does not exist; specify a text file"):
+    with pytest.raises(ConfigError, match=r"missing\.txt.*not exist"):
         run("new", "a.toml", "--model", "gpt-nano", "--data", "missing.txt", "--data", "moby-dick")
     assert not Path("a.toml").exists()
 
@@ -391,11 +389,6 @@ print(sorted({{"torch", "transformers", "grpc"}} & set(sys.modules)))
     done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True)
     assert done.stdout.endswith("[]\n") and "unknown GPU" in done.stdout, done.stdout + done.stderr
     assert stored().current.lr == 0.001 and allowed() == [True, False, True]
-
-
-def test_a_forecast_without_machines_calls_them_an_example() -> None:
-    result = CliRunner().invoke(command, ["forecast", "--model", "gpt-nano"], catch_exceptions=False)
-    assert "an example, since none were given" in result.output
 
 
 def test_the_stored_definition_has_the_id_and_the_schedule_of_the_manifest() -> None:

@@ -149,6 +149,6 @@ def test_choices_and_defaults_match_the_simulator() -> None:
 
 def test_a_folder_in_use_is_refused_and_not_changed(base: Path, first: Result) -> None:
     before = files(base / "first")
-    with pytest.raises(ConfigError, match="folder 'first' is not empty; specify a new folder with --out"):
+    with pytest.raises(ConfigError, match=r"'first'.*--out"):
         simulate(base, "--run", "run.toml", "--out", "first")
     assert files(base / "first") == before

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import math
 import os
+import re
 import time
-from collections.abc import Iterator
 from dataclasses import asdict, replace
 from pathlib import Path
 
@@ -22,6 +22,7 @@ from peer.monitoring.status import UNCONFIRMED, Incident, fold, read_status
 from peer.replica.checkpoints import checkpoint
 from peer.replica.state import state_of
 from peer.system.home import Home
+from tests.screens import assert_screen
 from tests.support.process_swarm import Processes
 from tests.support.sample_events import (
     ALARM,
@@ -48,16 +49,6 @@ from tests.support.sample_events import (
 @pytest.fixture
 def home(tmp_path: Path) -> Home:
     return Home(tmp_path / "home")
-
-
-@pytest.fixture
-def utc(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Set the local time zone to UTC."""
-    with monkeypatch.context() as patch:
-        patch.setenv("TZ", "UTC")
-        time.tzset()
-        yield
-    time.tzset()
 
 
 @pytest.fixture
@@ -135,7 +126,7 @@ def test_exchange_without_a_measurement_keeps_the_previous_value() -> None:
 
 
 def test_home_without_a_daemon_is_an_actionable_error(home: Home) -> None:
-    with pytest.raises(ConfigError, match=f"no daemon has run in home '{home.path}' yet; start one with: peer join"):
+    with pytest.raises(ConfigError, match=f"{home.path}.*peer join"):
         read_status(home)
     assert not home.path.exists()
 
@@ -248,28 +239,7 @@ def test_the_command_shows_a_running_peer_and_its_share_of_the_work(home: Home) 
     exchange = replace(EXCHANGE, divergence=0.0079, bytes_sent=4_000_000, seconds=8.0)
     last = replace(ROUND, work_share=0.125, allowance_bits_per_s=1e7, sweep_s=30.0)
     with daemon(home, START, exchange, ALARM, last, SILENT, BUSY, BUSY, SAVED):
-        lines = run(home).output.splitlines()
-    assert lines[0] == f"peer 12D3 is running (PID {PID}, uptime 0 s)"
-    assert {line[:15].strip(): line[16:] for line in lines[1:]} == {
-        "time left": "about 26 min",
-        "run": "nano 9f3a",
-        "model": "gpt-nano, 1,100,000 parameters, float32 on cpu",
-        "round": "4 of 200, loss 2.2500",
-        "speed": "512 tokens/s, 8 s per round, waited 3.1% for exchanges, 0.0% for data",
-        "now": "Training and averaging with other peers.",
-        "swarm": "3 other peers; this peer did 12 % of the last round's work",
-        "exchanges": "10 done, 7 declined, 3 failed (partner busy: 2, timed out: 1)",
-        "traffic": "sent 9.0 MB, received 8.0 MB, relayed 0 B, this month 0 B",
-        "upload": "sent 4 Mbit/s in the last 8 s; the whole model is averaged once every 30 s",
-        "upload limit": "10 Mbit/s, set by the idle bandwidth or --share; not reached",
-        "divergence": "0.79 %",
-        "alarm": ALARM.detail,
-        "last failure": "timed out (peer ab), 2026-01-31 12:00:00: no message for 10 s; check the connection",
-        "checkpoint": "round 4, 2026-01-31 12:00:00",
-        "network": "estimated upload capacity 20 Mbit/s, round-trip time 100 ms, last exchange 2026-01-31 12:00:00",
-        "address": "h:1",
-        "bootstrap": "/ip4/1.2.3.4/tcp/1/p2p/Q",
-    }
+        assert_screen("status", run(home).output.replace(f"PID {PID}", "PID 1234"))
 
 
 @pytest.mark.parametrize(
@@ -363,7 +333,7 @@ def test_every_reason_is_shown_in_plain_words(home: Home) -> None:
 def test_a_download_is_shown_before_training_starts_and_after_it_was_interrupted(home: Home) -> None:
     with daemon(home, events.Activity("starting", 0, downloaded=0.42)):
         home.download.touch()
-        assert rows(home)["download"] == "42% of the state has arrived"
+        assert rows(home)["download"].startswith("42%")
         assert read_status(home).phase == "starting"
     assert "download" not in rows(home)
     assert "continue its download" in rows(home)["now"]
@@ -371,7 +341,7 @@ def test_a_download_is_shown_before_training_starts_and_after_it_was_interrupted
 
 def test_a_donor_shows_its_readers_and_what_it_has_served(home: Home) -> None:
     with daemon(home, START, events.Activity("training", 0, readers=2, served_bytes=2_000_000)):
-        assert rows(home)["serving"] == "sending the state to 2 peers"
+        assert "2 peers" in rows(home)["serving"]
     assert "serving" not in rows(home)
     assert "served to joiners 2.0 MB" in rows(home)["traffic"]
 
@@ -405,7 +375,7 @@ def test_resuming_is_suggested_only_if_a_checkpoint_exists(home: Home) -> None:
 
 def test_a_stop_without_a_final_checkpoint_is_shown_as_an_error(home: Home) -> None:
     write_log(home, START, ROUND, SAVED, events.Stop(9, "signal", "at round 9, which could not be saved", saved=False))
-    assert "error: it stopped at round 9, which could not be saved" in rows(home)["now"]
+    assert re.search("error: .*round 9, which could not be saved", rows(home)["now"])
 
 
 def test_the_progress_of_the_final_averaging_is_shown_while_it_runs(home: Home) -> None:
@@ -422,15 +392,14 @@ def test_a_stop_without_a_confirmed_model_is_shown_as_an_error(home: Home) -> No
 def test_a_peer_that_was_asked_for_a_few_rounds_does_not_say_that_all_are_done(home: Home) -> None:
     write_log(home, START, ROUND, SAVED, events.Stop(ROUND.round, "finished", "after --rounds", verdict="unfinished"))
     assert "All rounds" not in rows(home)["now"]
-    assert "Continue with: peer join" in rows(home)["now"]
+    assert "peer join" in rows(home)["now"]
 
 
 def test_the_command_shows_a_new_peer_without_a_round(home: Home) -> None:
     with daemon(home) as log:
         assert "Loading the model" in run(home).output
         log.write(START)
-        output = run(home).output
-    assert "  round         3 of 200, loss unknown until a round completes\n" in output
+        assert re.match("3 of 200.*unknown", rows(home)["round"])
 
 
 def test_the_command_shows_a_home_without_training(home: Home) -> None:
@@ -452,7 +421,7 @@ def test_the_command_shows_a_bootstrap_node(home: Home) -> None:
 
 def test_the_command_shows_that_training_diverged(home: Home) -> None:
     write_log(home, START, replace(ROUND, loss=math.nan))
-    assert "  round         4 of 200, loss not finite: training has diverged" in run(home).output
+    assert re.match("4 of 200.*diverged", rows(home)["round"])
 
 
 def test_the_command_prints_one_json_object(home: Home) -> None:

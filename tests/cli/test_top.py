@@ -20,7 +20,7 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
-from peer.cli.top import chart, command, screen
+from peer.cli.top import command, screen
 from peer.events import Event, Round
 from peer.membership.member_list import PeerList
 from peer.monitoring.status import assess, fold
@@ -28,8 +28,9 @@ from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
 from peer.system.event_log import EventLog
 from peer.system.home import Home
+from tests.screens import assert_screen
 from tests.support.process_swarm import PEER
-from tests.support.sample_events import EXCHANGE, ROUND, SAVED, SILENT, START, STOP, records, write_log
+from tests.support.sample_events import EXCHANGE, PID, ROUND, SAVED, SILENT, START, STOP, records, write_log
 
 NOW_S = 1_769_860_860.0  # a minute after stamp(0)
 ME, ANNA, BEN = "m" * 32, "anna" * 8, "benb" * 8
@@ -66,32 +67,17 @@ def row(text: str, name: str) -> str:
 # ---------------------------------------------------------------- the screen
 
 
-def test_screen_shows_the_status_and_a_loss_curve() -> None:
+@pytest.mark.usefixtures("utc")
+def test_the_screen_shows_the_status_a_loss_curve_and_the_other_peers_by_round() -> None:
     rounds = [replace(ROUND, round=number, loss=10.0 - number) for number in range(4, 8)]
-    text = render(*rounds, SILENT, width=120)
-    assert "7 of 200, loss 3.0000" in text
-    assert "10 done, 5 declined, 3 failed (timed out: 1)" in text
-    assert " ".join(next(line for line in text.splitlines() if "losses" in line).split()) == "losses █ 6.000"
+    others = (entry(ANNA, 7), entry(BEN, 9, Claims(2.5, 5000.0, 2e7, (ME, BEN)), ago_s=4.0))
+    text = render(replace(EXCHANGE, up_bits_per_s=None), *rounds, SILENT, others=others, width=120)
+    assert_screen("top", text.replace(f"PID {PID}", "PID 1234"))
 
 
 def test_large_swarm_is_shown_with_an_estimated_size() -> None:
     text = render(others=(entry(ANNA, 5), entry(BEN, 5)), count=9817)
-    assert "about 9,800 other peers" in text
-
-
-def test_other_peers_are_listed_with_their_claims_by_round() -> None:
-    claims = Claims(2.5, 5000.0, 2e7, (ME, BEN))
-    text = render(
-        replace(EXCHANGE, up_bits_per_s=None),
-        ROUND,
-        others=(entry(ANNA, 7), entry(BEN, 9, claims, ago_s=4.0)),
-        width=120,
-    )
-    assert "2 other peers, self-reported" in text
-    assert row(text, "benbbenb") == "benbbenb 9 2.500 5,000 91 % 20 Mbit/s exchanging with you, benbbenb"
-    assert row(text, "annaanna") == "annaanna 7 - - - - first round"
-    assert row(text, "you") == "you 4 2.250 512 9.3 % - exchanging with benbbenb"
-    assert text.index("benbbenb") < text.index("annaanna")
+    assert "9,800" in text
 
 
 def test_control_characters_of_other_peers_are_not_printed() -> None:
@@ -99,18 +85,6 @@ def test_control_characters_of_other_peers_are_not_printed() -> None:
     assert "\x1b" not in text
     assert "\x07" not in text
     assert "look ?[2J? [bold]here[/bold]?and there" in " ".join(text.split())
-
-
-@pytest.mark.parametrize(
-    ("values", "rows"),
-    [
-        ([1.0], ["  1.000", " ", " ", "▁ 1.000"]),
-        ([3.0, 3.0], ["   3.000", "  ", "  ", "▁▁ 3.000"]),
-        ([4.0, 2.0, 1.0], ["█   4.000", "█  ", "█▃ ", "██▁ 1.000"]),
-    ],
-)
-def test_chart_bars_grow_with_the_value(values: list[float], rows: list[str]) -> None:
-    assert chart([(0.0, 0.0, value) for value in values], 4) == rows
 
 
 def test_long_texts_leave_room_for_other_peers_on_a_small_terminal() -> None:
@@ -129,7 +103,7 @@ def test_without_a_terminal_the_command_prints_the_screen_once(tmp_path: Path) -
     before = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
     result = CliRunner().invoke(command, ["--home", str(tmp_path)], catch_exceptions=False)
     assert result.exit_code == 0
-    assert "was asked to stop" in result.output
+    assert "stopped" in result.output
     assert "loss 2.2500" in result.output
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
 

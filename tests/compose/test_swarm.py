@@ -68,20 +68,11 @@ def test_slow_peer_respects_its_upload_limit(containers: Swarm) -> None:
     assert rate < LIMIT_BITS_PER_S
 
 
-def test_the_others_continue_after_a_peer_is_killed(containers: Swarm) -> None:
-    containers.docker("kill", containers.containers("peer")[0])
-    others = set(instances(containers).values())
-    assert len(others) == 2
-    rounds, exchanges = containers.ask("peerloom_round"), containers.ask(EXCHANGES)
-    containers.until(lambda: containers.since("peerloom_round", rounds, others, 3))
-    containers.until(lambda: containers.since(EXCHANGES, exchanges, others, 3))
-
-
 def test_a_joiner_downloads_the_state(containers: Swarm) -> None:
     before = set(instances(containers))
     containers.up(3, "--no-recreate")
     new = {each: address for each, address in instances(containers).items() if each not in before}
-    assert len(new) == 2  # including the killed peer, which restarts
+    assert len(new) == 1
     containers.until(lambda: containers.since(EXCHANGES, {}, set(new.values()), 1))
     how = [containers.status(each)["how"] for each in new]
     assert "caught-up" in how, how

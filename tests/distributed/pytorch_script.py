@@ -231,6 +231,8 @@ def check_hsdp() -> None:
             opt = peer.Optimizer(swarm, model, inner)
             for step in steps:
                 check_mirror(swarm, model, opt, step)
+                if step == 1:
+                    model.double().float()  # The shards move to other memory.
             swarm.close()
         models.append(model)
     assert_same(*models)

@@ -112,8 +112,9 @@ def test_only_wsl2_spills_and_the_limit_prevents_it(
     assert can_allocate(6 * GIB)
 
 
-@pytest.mark.parametrize("gigabytes", [8, 12, 16, 24])
-@pytest.mark.parametrize("preset", ["gpt-125m", "gpt-350m", "gpt-720m"])
+@pytest.mark.parametrize(
+    ("preset", "gigabytes"), [("gpt-125m", 8), ("gpt-350m", 12), ("gpt-720m", 8), ("gpt-720m", 24)]
+)
 def test_the_first_micro_batch_of_a_preset_fits_and_is_not_needlessly_small(preset: str, gigabytes: int) -> None:
     use_machine("wsl2", total_memory=gigabytes * GIB)
     messages = collect_messages()

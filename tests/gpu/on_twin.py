@@ -278,8 +278,16 @@ def test_unsupported_gpu_is_skipped_and_the_right_build_is_suggested() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimizer", ["adamw", "lordo", "muon"])
-@pytest.mark.parametrize(("dtype", "offloaded"), [("fp32", True), ("bf16", False), ("fp16", True)])
+@pytest.mark.parametrize(
+    ("optimizer", "dtype", "offloaded"),
+    [
+        ("adamw", "fp16", True),
+        ("lordo", "fp32", True),
+        ("lordo", "bf16", False),
+        ("muon", "fp32", True),
+        ("muon", "bf16", False),
+    ],
+)
 def test_training_resumes_on_the_device_and_matches_cpu_losses(optimizer: str, dtype: str, offloaded: bool) -> None:
     here = trainer(optimizer, "cpu").train(3)
     there = trainer(optimizer, "twin", dtype, offloaded, saved=trainer(optimizer, "cpu").train(3).leave())

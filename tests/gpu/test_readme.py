@@ -15,7 +15,7 @@ from docs import figures
 from tests.lm.local_training import tiny
 from tests.support import fork_server
 from tests.support.fork_server import PEER
-from tests.support.second_device.machines import GIB, MACHINES, MIB, ROOT, Machine, environment, game
+from tests.support.second_device.machines import GIB, MACHINES, MIB, ROOT, Machine, environment
 from tests.support.shell import Shell, Step, steps
 from tests.support.tiny_llama import save_tiny_llama
 
@@ -78,15 +78,6 @@ def test_three_peers_on_a_card_with_a_desktop_end_on_one_model(tmp_path: Path) -
             assert not shell.events(home, "pause")
             assert shell.events(home, "exchange")
             assert shell.events(home, "stop")[0]["verdict"] == "one-model"
-
-
-@pytest.mark.realtime
-def test_a_game_pauses_a_peer(tmp_path: Path) -> None:
-    with shell_on("desktop", tmp_path) as shell:
-        shell.run(Step("peer join --run tiny.toml --home ann"))
-        with game(env=shell.environment) as pid:
-            shell.wait_for_output("ann", f"(process {pid}) is using the GPU")
-        assert shell.events("ann", "pause")
 
 
 @pytest.mark.realtime

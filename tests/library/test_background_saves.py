@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import sys
 import threading
 from fnmatch import fnmatch
@@ -18,6 +17,8 @@ import peer
 from peer.events import EventRecord
 from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.replica.checkpoints import checkpoint
+from tests.support import fork_server
+from tests.support.process_swarm import DEADLINE_S
 
 RUN = peer.Run("counting", rounds=1_000_000, inner_steps=1)
 
@@ -67,7 +68,7 @@ def test_a_kill_during_a_background_save_leaves_a_checkpoint_of_a_single_step(tm
     moments = {"open */.new-*/optimizer.safetensors": 1, "os.rename */.new-*": 1, "open */checkpoints": 2}
     for moment, step in moments.items():
         command = [sys.executable, "-c", script, str(tmp_path), moment]
-        ended = subprocess.run(command, cwd=Path(__file__).parents[2], check=False)
+        ended = fork_server.run(command, DEADLINE_S, cwd=Path(__file__).parents[2])
         assert ended.returncode == -signal.SIGKILL
         assert saved_step(tmp_path) == step
     with open_swarm(tmp_path) as swarm:

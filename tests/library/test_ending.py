@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -22,8 +21,10 @@ from peer.statesync.download import Download
 from peer.statesync.state_file import StateFile
 from peer.swarm import EXIT_TIMEOUT_S
 from peer.system import runtime
+from tests.support import fork_server
 from tests.support.memory_swarm import MemorySwarm
 from tests.support.messages import collect_messages
+from tests.support.process_swarm import DEADLINE_S
 from tests.support.script import Script, flatten
 from tests.support.small_cnn import batch_loss, small_cnn
 
@@ -353,7 +354,7 @@ for x in torch.utils.data.DataLoader(torch.ones(3, 2), num_workers=1):
 def test_a_flat_script_saves_its_progress_when_it_exits(tmp_path: Path, ending: str, status: int) -> None:
     command = [sys.executable, "-c", FLAT_SCRIPT + ending, str(tmp_path)]
     root = Path(__file__).parents[2]
-    done = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
+    done = fork_server.run(command, DEADLINE_S, cwd=root)
     assert (done.returncode, done.stderr.count("Traceback")) == (status, status == 1), done.stderr
     assert checkpoint_list.select(tmp_path, "latest").step == 3
 

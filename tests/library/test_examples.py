@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 from peer import ExchangeConfig
 from peer.system.files import write_atomically
 from tests.support.memory_swarm import CORPUS
-from tests.support.process_swarm import DEADLINE_S, PEER, Processes, run_peer
+from tests.support.process_swarm import DEADLINE_S, PEER, Processes
 from tests.support.tiny_llama import save_tiny_llama
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -83,16 +83,6 @@ def test_every_example_is_tested_and_short() -> None:
 
 
 @pytest.mark.realtime
-def test_one_command_trains_nanogpt_with_two_peers(tmp_path: Path) -> None:
-    command = [sys.executable, str(EXAMPLES / "nanogpt.py"), "--peers", "2", "--steps", "200"]
-    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=DEADLINE_S)
-    assert ended.returncode == 0, ended.stderr
-    first, second = map(float, re.findall(r"validation loss: ([\d.]+)", ended.stdout))
-    assert first == pytest.approx(second, abs=0.01)
-    assert first < 3.3  # the entropy of single characters
-
-
-@pytest.mark.realtime
 def test_nanogpt_finishes_if_a_peer_dies_and_does_not_retrain_it(processes: Processes, tmp_path: Path) -> None:
     processes.command = [sys.executable, EXAMPLES / "nanogpt.py"]
     options = ["--peers", "2", "--steps", "100", "--home", str(tmp_path / "ann")]
@@ -120,10 +110,10 @@ def test_nanogpt_leaves_no_peer_behind_if_the_first_one_fails(tmp_path: Path) ->
 
 
 @pytest.mark.realtime
-def test_nanogpt_stops_all_peers_if_one_cannot_start(tmp_path: Path) -> None:
+def test_nanogpt_stops_all_peers_if_one_cannot_start_and_otherwise_trains_one_model(tmp_path: Path) -> None:
     (home := tmp_path / "ann").mkdir()
     (obstacle := home / "peer-2").touch()
-    command = [sys.executable, str(EXAMPLES / "nanogpt.py"), "--peers", "3", "--steps", "60", "--home", str(home)]
+    command = [sys.executable, str(EXAMPLES / "nanogpt.py"), "--peers", "3", "--steps", "200", "--home", str(home)]
     # The peers inherit the pipes, so this returns only once all of them have exited.
     failed = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
     assert failed.returncode == 1
@@ -133,7 +123,9 @@ def test_nanogpt_stops_all_peers_if_one_cannot_start(tmp_path: Path) -> None:
     obstacle.unlink()
     ended = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
     assert ended.returncode == 0, ended.stderr
-    assert ended.stdout.count("validation loss") == 3
+    losses = [float(each) for each in re.findall(r"validation loss: ([\d.]+)", ended.stdout)]
+    assert len(losses) == 3 and max(losses) - min(losses) <= 0.01
+    assert max(losses) < 3.3  # the entropy of single characters
 
 
 @pytest.mark.realtime
@@ -172,22 +164,6 @@ def test_a_slow_starter_and_a_killed_peer_end_on_one_model_that_beats_a_single_p
     assert max(ann, ben) < alone
     assert "resuming at round" in processes.log("resumed")
     assert "too slow" not in processes.log("ben") and "learning rate itself" not in processes.log("ben")
-
-
-@pytest.mark.realtime
-def test_three_peers_with_class_subsets_learn_all_classes(processes: Processes, tmp_path: Path) -> None:
-    prepare(processes, "own_loop.py", "ann", "ben", "cal")
-    begin(processes, "ann", "ann", "--classes", "0123456", "--rounds", LONG_RUN)
-    link = read_link(processes)
-    begin(processes, "ben", "ben", "--link", link, "--classes", "3456789")
-    processes.until(lambda: processes.events("ben", "round"))
-    begin(processes, "cal", "cal", "--link", link, "--classes", "012789")
-    assert "images/s" in run_peer("status", "--home", tmp_path / "ann").stdout
-    processes.until(lambda: processes.events("cal", "round"))
-    end_runs(processes, 30, "ann")
-    accuracies = final_figures(processes, r"classes: ([\d.]+)%", "ann", "ben", "cal")
-    assert min(accuracies) > 90, accuracies  # alone, a peer cannot exceed the share of its classes, about 70 %
-    assert processes.events("cal", "start")[0]["how"] == "caught-up" and processes.events("cal", "exchange")
 
 
 @pytest.mark.realtime

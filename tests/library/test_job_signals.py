@@ -53,10 +53,9 @@ def test_a_handler_that_exits_on_every_signal_does_not_interrupt_the_save(proces
 
 
 @pytest.mark.realtime
-@pytest.mark.parametrize("name", ["SIGTERM", "SIGHUP", "SIGINT"])
-def test_a_signal_to_the_process_group_of_a_peer_with_a_real_network_saves(processes: Processes, name: str) -> None:
+def test_a_signal_to_the_process_group_of_a_peer_with_a_real_network_saves(processes: Processes) -> None:
     processes.command = [sys.executable, "-P", SCRIPT]
-    assert processes.start("ann", processes.folder / "ann", name, "group", "plain").wait(DEADLINE_S)
+    assert processes.start("ann", processes.folder / "ann", "SIGTERM", "group", "plain").wait(DEADLINE_S)
     assert_saved(processes)
 
 

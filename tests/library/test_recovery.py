@@ -76,8 +76,8 @@ class ReportingLearner(Learner):
         return opt.finish()
 
 
-@pytest.mark.parametrize("index", [0, 1])  # One of them had the lower loss before it was scrambled.
-@pytest.mark.parametrize(("round", "can_tell"), [(6, True), (11, False)])
+# Each peer is scrambled once, because one of them had the lower loss before.
+@pytest.mark.parametrize(("index", "round", "can_tell"), [(0, 6, True), (1, 6, True), (0, 11, False)])
 async def test_two_peers_that_have_parted_continue_with_the_lower_training_loss(
     tmp_path: Path, index: int, round: int, can_tell: bool
 ) -> None:

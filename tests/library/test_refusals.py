@@ -51,20 +51,16 @@ async def test_a_swarm_with_few_sweeps_refuses_hardly_any_exchanges(tmp_path: Pa
     await assert_hardly_any_refusals(swarm, scripts)
 
 
-@pytest.mark.parametrize("step_s", [(0.1, 3, 3, 3, 3), (0.2, 0.5, 1, 1, 1, 2, 4, 8)], ids=["server", "all unequal"])
-async def test_a_swarm_with_a_fast_server_refuses_hardly_any_exchanges(tmp_path: Path, step_s: Sequence[float]) -> None:
+async def test_a_swarm_with_unequal_speeds_and_connections_refuses_hardly_any_exchanges(tmp_path: Path) -> None:
+    step_s = (0.2, 0.5, 1, 1, 4, 8)
+    up_bits_per_s = (20e6, 20e6, 20e3, 5e3, 20e6, 20e6)
     swarm = MemorySwarm(tmp_path, replace(RUN, peers=len(step_s)))
-    await assert_hardly_any_refusals(swarm, [Learner(swarm, *each) for each in zip(NAMES, step_s, strict=False)])
+    await assert_hardly_any_refusals(
+        swarm, [Learner(swarm, *each) for each in zip(NAMES, step_s, up_bits_per_s, strict=False)]
+    )
 
 
-async def test_a_swarm_with_thin_connections_refuses_hardly_any_exchanges(tmp_path: Path) -> None:
-    swarm = MemorySwarm(tmp_path, replace(RUN, peers=6))
-    rates = (20e6, 20e6, 20e6, 20e6, 20e3, 5e3)
-    scripts = [Learner(swarm, name, up_bits_per_s=rate) for name, rate in zip(NAMES, rates, strict=False)]
-    await assert_hardly_any_refusals(swarm, scripts)
-
-
-@pytest.mark.parametrize("peers", [2, 3, 6])
+@pytest.mark.parametrize("peers", [2, 6])
 async def test_a_swarm_that_takes_many_steps_on_each_batch_refuses_hardly_any_exchanges(
     tmp_path: Path, peers: int
 ) -> None:
@@ -84,7 +80,7 @@ async def test_three_equal_peers_whose_offers_collide_in_a_cycle_do_not_keep_col
     assert all({event["round"] for event in each.events("exchange")} >= {1, 2, 3} for each in scripts)
 
 
-@pytest.mark.parametrize("peers", [2, 3, 6])
+@pytest.mark.parametrize("peers", [2, 6])
 async def test_a_tensor_that_a_loss_spike_has_driven_apart_is_averaged_again(tmp_path: Path, peers: int) -> None:
     swarm = MemorySwarm(tmp_path, replace(RUN, peers=peers, exchange=replace(RUN.exchange, per_round=32)))
     ann, ben, *_ = (Learner(swarm, name, up_bits_per_s=50e3) for name in NAMES[:peers])

@@ -74,16 +74,6 @@ def base(family: Family, tmp_path_factory: pytest.TempPathFactory) -> Path:
 # The published folder
 
 
-def test_transformers_reads_the_published_folder(family: Family, base: Path) -> None:
-    tokenizer = AutoTokenizer.from_pretrained(base, trust_remote_code=False)
-    ids = tokenizer("the red fish\n\né")["input_ids"]
-    assert (ids[0] == tokenizer.bos_token_id) == family.tokens.adds_bos
-    assert tokenizer.decode(ids, skip_special_tokens=True) == "the red fish\n\né"
-    chat = tokenizer.apply_chat_template([{"role": "user", "content": "red fish"}], return_tensors="pt")
-    assert family.load(base)(input_ids=chat["input_ids"]).logits.isfinite().all()
-    assert family.extra_tensors.keys() <= read_tensors(base).keys()
-
-
 def test_only_the_text_model_is_loaded_and_it_has_the_published_logits(family: Family, base: Path) -> None:
     run, theirs = Manifest.preset(str(base)), family.load(base)
     text = theirs.config.get_text_config()

@@ -107,7 +107,7 @@ def test_a_manifest_contains_the_config_of_its_model(tmp_path: Path) -> None:
     again = Manifest.parse(run.to_toml())
     assert (again, again.run_id) == (run, run.run_id)
     assert again.config["note"] == odd["note"]
-    with pytest.raises(ConfigError, match="is of type 'bert', not a causal language model"):
+    with pytest.raises(ConfigError, match=r"'bert'.*causal"):
         Manifest.parse('model = \'{"model_type": "bert"}\'')
 
 
@@ -220,7 +220,7 @@ def test_a_manifest_needs_the_signature_of_its_organizer(tmp_path: Path) -> None
     signature = other.sign(SIGNED_PREFIX + forged.canonical().encode() + bytes(8)).hex() + "00" * 8
     for run in (forged, dataclasses.replace(forged, signature=""), dataclasses.replace(forged, signature=signature)):
         file.write_text(run.to_toml())
-        with pytest.raises(ConfigError, match=r"run.toml': the organizer's signature is invalid"):
+        with pytest.raises(ConfigError, match=r"run.toml.*signature"):
             Manifest.load(file)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import shlex
 from pathlib import Path
 from types import SimpleNamespace
@@ -120,7 +121,7 @@ def test_a_gpu_that_is_too_small_for_a_preset_is_left_out() -> None:
 @pytest.mark.parametrize("model", ["", "--model gpt-720m"])
 def test_the_machines_that_cannot_take_part_are_counted(model: str) -> None:
     output = forecast(f"{model} --duration 14d 3xrtx5090@20Mbit 5xrtx5060@20Mbit")
-    assert "5 machines with too little GPU memory" in output and "3 peers" in output
+    assert re.search("5 machines.*GPU memory", output) and "3 peers" in output
 
 
 @pytest.mark.slow

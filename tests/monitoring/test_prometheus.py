@@ -134,7 +134,7 @@ def test_arbitrary_reasons_of_partners_share_one_series() -> None:
 def test_an_address_that_cannot_be_used_is_a_config_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         for host, port in (("127.0.0.1", other.getsockname()[1]), ("203.0.113.9", 0)):
-            with pytest.raises(ConfigError, match=f"listen on {host}:{port} .*; use another port, or HOST:PORT"):
+            with pytest.raises(ConfigError, match=f"{host}:{port} .*HOST:PORT"):
                 serve_metrics(StatusCollector(UNUSED_HOME), host, port).__enter__()
 
 
@@ -175,7 +175,7 @@ def test_address_is_a_port_or_host_and_port(tmp_path: Path, text: str, address: 
 
 @pytest.mark.parametrize("text", ["0.0.0.0", ":9464", "70000", "²"])
 def test_invalid_address_error_shows_the_expected_format(tmp_path: Path, text: str) -> None:
-    with pytest.raises(ConfigError, match=r"metrics: .* is not a valid address; use a port such as 9464"):
+    with pytest.raises(ConfigError, match=r"metrics: .*9464"):
         Config.load({"home": str(tmp_path), "metrics": text})
 
 

@@ -30,6 +30,7 @@ from peer.run.amendment import Amendment, Fork, Rollback
 from peer.run.definition import Run
 from peer.system import runtime
 from tests.node.auxiliary_swarm import RUN, SERVERS, STEP_S, AuxiliarySwarm
+from tests.screens import assert_screen
 from tests.statesync.fake_donor import start_client
 from tests.support.markdown import rows
 from tests.support.memory_swarm import MemorySwarm, tiny_run
@@ -143,7 +144,9 @@ MACHINE = ServerResources(free_bytes=10**10, disk_bytes=10**11, checkpoint_bytes
 
 
 def record(peer_id: str, claims: Claims = TRAINING, age_s: float = 0.0, version: Version | None = None) -> Member:
-    return Member("run", peer_id, ("a:1",), 10, 0, NOW_S + LIFE_S - age_s, claims, version=version or Version())
+    return Member(
+        "run", peer_id, ("a:1",), 10, 0, NOW_S + LIFE_S - age_s, claims, version=version or Version(release="1.2.3")
+    )
 
 
 def report_of(
@@ -188,7 +191,6 @@ def test_the_curve_omits_other_data_and_what_was_rolled_back() -> None:
     amendment = Amendment(access=ACCESS, rollback=Rollback(7, 2, "0" * 64))
     screen = describe_run(report_of(server=PeerReport(RunHistory(curve=curve)), amendment=amendment), ACCESS)
     assert [each.validation.loss for each in screen.curve] == [5.0, 4.0, 3.0]
-    assert "█▅▁" in "".join(format_screen(screen))
 
 
 @pytest.mark.parametrize(
@@ -210,6 +212,13 @@ def test_without_an_answer_the_loss_and_the_members_are_not_known() -> None:
     assert [[each.status for each in report.members] for report in (silent, report_of())] == [["unknown"], ["invited"]]
     lines = dict(describe_run(silent, ACCESS).lines)
     assert lines["validation"] == lines["progress"] != dict(describe_run(report_of(), ACCESS).lines)["validation"]
+
+
+def test_the_screen_shows_the_run_its_members_its_servers_and_what_needs_attention() -> None:
+    curve = tuple(CurvePoint(NOW_S, 0, 0, ANN, Validation(6.0 - round, round, "d")) for round in (1, 2, 3))
+    ann = record(ANN, replace(TRAINING, alarms=encode_alarms(["loss-spike"])))
+    report = report_of(ann, server=PeerReport(RunHistory(curve=curve), machine=MACHINE))
+    assert_screen("run_show", "\n".join(format_screen(describe_run(report, ACCESS))))
 
 
 def test_two_thousand_members_fit_on_a_screen() -> None:

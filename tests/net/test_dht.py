@@ -163,7 +163,7 @@ async def test_a_request_for_too_many_keys_is_refused(start: StartNode) -> None:
     request = import_hivemind("dht.protocol").dht_pb2.FindRequest(keys=[bytes(20)] * 64, peer=protocol.node_info)
     assert len((await stub.rpc_find(request, timeout=10.0)).results) == 64
     request.keys.append(bytes(20))
-    with pytest.raises(Exception, match="65 keys were requested; the limit is 64"):
+    with pytest.raises(Exception, match=r"65 keys.*64"):
         await stub.rpc_find(request, timeout=10.0)
 
 

@@ -59,7 +59,7 @@ def test_a_mistyped_character_is_an_error(data: st.DataObject) -> None:
     text = str(LINK)
     at = data.draw(st.integers(len(PREFIX), len(text) - 1))
     other = data.draw(st.sampled_from([each for each in "19AZaz0OIl" if each != text[at]]) | st.just(""))
-    with pytest.raises(ConfigError, match="damaged: a character is missing or mistyped; copy the entire link again"):
+    with pytest.raises(ConfigError, match="mistyped"):
         JoinLink.parse(text[:at] + other + text[at + 1 :])
 
 

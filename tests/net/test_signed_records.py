@@ -89,7 +89,7 @@ def test_modified_byte_is_detected(position: int, change: int) -> None:
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (signed_record(OTHER), "peer id does not match the public key"),
+        (signed_record(OTHER), "does not match"),
         (signed_record(domain=b"another protocol\0"), "signature is invalid"),
         (signed_record(envelope=1), "envelope"),
         (signed_record(swarm_size=0.5), "swarm_size"),
@@ -123,7 +123,7 @@ def test_an_invalid_record_is_refused_with_the_reason(data: bytes, reason: str) 
 
 
 def test_the_record_of_another_peer_cannot_be_signed() -> None:
-    with pytest.raises(ProtocolError, match="peer id does not match the public key"):
+    with pytest.raises(ProtocolError, match=r"peer id.*public key"):
         sign_record(replace(MEMBER, peer_id=OTHER.peer_id), ME)
 
 

@@ -61,7 +61,7 @@ async def callee() -> AsyncIterator[Callee]:
 
 async def test_server_with_the_wrong_key_is_refused(callee: Callee) -> None:
     async with transport() as rpc:
-        with pytest.raises(Unreachable, match=rf"127\.0\.0\.1:{callee.rpc.port} has failed the key verification"):
+        with pytest.raises(Unreachable, match=rf"127\.0\.0\.1:{callee.rpc.port} .*key verification"):
             await rpc.dial(with_key(OWNER.public_key, f"127.0.0.1:{callee.rpc.port}"), S)
     assert callee.callers == []
 

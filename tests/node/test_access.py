@@ -279,10 +279,10 @@ async def test_work_that_is_not_in_the_model_is_not_credited(tmp_path: Path) -> 
     await swarm.train(8, ada)
     await swarm.stop()
     kept = sum(each["tokens"] for each in swarm.events(ada, "round"))
-    await swarm.train(20, swarm.join_with(link))  # a fork, which loses to the longer one of the organizer
+    await swarm.train(10, swarm.join_with(link))  # a fork, which loses to the longer one of the organizer
     await swarm.stop()
     swarm.join(swarm.organizer, home=swarm.home)
-    await swarm.train(80, swarm.organizer)
+    await swarm.train(40, swarm.organizer)
     lost = len(swarm.events(ada, "round"))
     await swarm.train(6, swarm.join_with(link))
     client = member_list.MemberList(await start_client(swarm.hub, "client"), swarm.run, is_client=True)

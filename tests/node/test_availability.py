@@ -67,7 +67,7 @@ def test_resume_hint_names_the_home_only_if_it_is_not_the_default(
     home.create()
     home.pause()
     refusal = availability(home).check(NOON)
-    assert refusal is not None and refusal.detail.endswith("to continue, run: peer resume")
+    assert refusal is not None and refusal.detail.endswith("peer resume")
 
 
 @pytest.mark.parametrize(

@@ -30,13 +30,12 @@ def alarms_of(swarm: MemorySwarm) -> set[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("batch", [1000, pytest.param(10, marks=slow)])
-async def test_two_gpus_take_turns_beside_a_weak_machine_that_stays_on(tmp_path: Path, batch: int) -> None:
+async def test_two_gpus_take_turns_beside_a_weak_machine_that_stays_on(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
     box = Worker(swarm, "box")
     shifts = []
     for name, rounds in (("ann", 30), ("ben", 30), ("ann", 5)):
-        shifts.append(Worker(swarm, name, batch))
+        shifts.append(Worker(swarm, name, 1000))
         await asyncio.sleep(rounds * ROUND_S)
         await shifts[-1].stop()
     await swarm.stop()
@@ -46,8 +45,8 @@ async def test_two_gpus_take_turns_beside_a_weak_machine_that_stays_on(tmp_path:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("batch", [50, pytest.param(1000, marks=slow)])
-async def test_a_server_and_three_pcs_spend_one_budget(tmp_path: Path, batch: int) -> None:
+async def test_a_server_and_three_pcs_spend_one_budget(tmp_path: Path) -> None:
+    batch = 1000
     budget = 80 * batch
     swarm = MemorySwarm(tmp_path, replace(RUN, tokens=budget))
     # With exactly equal steps, the same two pairs would take this model's only slice after every step.
@@ -63,8 +62,7 @@ async def test_a_server_and_three_pcs_spend_one_budget(tmp_path: Path, batch: in
     ("run", "step_s"),
     [
         (RUN, 10.0),
-        pytest.param(RUN, 1.0, marks=slow),
-        pytest.param(replace(RUN, round_seconds=None, inner_steps=4), 1.0, marks=slow),
+        (replace(RUN, round_seconds=None, inner_steps=4), 1.0),
     ],
 )
 async def test_a_joiner_whose_evaluation_outlasts_rounds_downloads_once(

@@ -12,7 +12,6 @@ import torch
 from torch import nn
 
 import peer
-from peer.node.absence import ABSENCE_TIMEOUT_S
 from peer.run import organizer
 from peer.run.amendment_store import AmendmentStore
 from peer.run.definition import ExchangeConfig
@@ -23,10 +22,16 @@ from tests.support.script import STEP_S, Script, take_step
 pytestmark = pytest.mark.virtual
 
 NAMES = ("ann", "ben", "cat")
+ABSENCE_TIMEOUT_S = 80.0
 SHARE = 100
 LR = 0.03
 FORGETTING = 0.05
 """Rate at which a step unlearns the data of the other friends, relative to the rate at which it learns its own."""
+
+
+@pytest.fixture(autouse=True)
+def short_absences(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peer.node.absence.ABSENCE_TIMEOUT_S", ABSENCE_TIMEOUT_S)
 
 
 class Friend(Script):
@@ -89,7 +94,7 @@ async def test_a_friend_who_is_left_alone_leaves_the_others_their_share(tmp_path
     await together.end()
     swarm = make_swarm(tmp_path)
     ann = await leave_ann_alone(swarm)
-    await asyncio.sleep(ABSENCE_TIMEOUT_S + 3 * SHARE)
+    await asyncio.sleep(ABSENCE_TIMEOUT_S + 1.5 * SHARE)
     assert ann.steps == pytest.approx(SHARE, abs=2) and ann.phase == "waiting"
     Friend(swarm, "ben")
     Friend(swarm, "cat")
@@ -103,7 +108,7 @@ async def test_friends_who_are_never_all_online_learn_everybodys_data(tmp_path: 
     """Each friend leaves once the next one trains, or stays for the whole of the next shift."""
     swarm = make_swarm(tmp_path)
     friends = [Friend(swarm, "ann", peers=1)]
-    await asyncio.sleep(2 * SHARE)
+    await asyncio.sleep(1.2 * SHARE)
     for name in NAMES[1:]:
         friends.append(Friend(swarm, name))
         await asyncio.sleep(2 * SHARE if stays else SHARE / 4)
@@ -122,7 +127,7 @@ async def test_friends_who_are_never_all_online_learn_everybodys_data(tmp_path: 
 async def test_a_friend_who_stays_online_passes_on_the_whole_shift_of_another(tmp_path: Path) -> None:
     swarm = make_swarm(tmp_path)
     ann = Friend(swarm, "ann", peers=1)
-    await asyncio.sleep(2 * SHARE)
+    await asyncio.sleep(1.2 * SHARE)
     ben = Friend(swarm, "ben")
     await asyncio.sleep(1.5 * SHARE)
     await ben.stop()
@@ -159,7 +164,7 @@ async def test_two_who_are_left_both_wait_and_go_on_together(tmp_path: Path) -> 
     await cat.stop()
     await asyncio.sleep(ABSENCE_TIMEOUT_S - 10)
     assert max(ann.steps, ben.steps) < 35
-    await asyncio.sleep(2 * SHARE)
+    await asyncio.sleep(1.2 * SHARE)
     assert (ann.steps, ben.steps) == pytest.approx((SHARE, SHARE), abs=2)
     await swarm.stop()
 

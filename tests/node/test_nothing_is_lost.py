@@ -228,31 +228,3 @@ async def test_a_rollback_reaches_a_training_peer_and_one_that_was_offline(swarm
         assert losses(swarm, name)[-1] > 1.1 * before[-1]  # the worse model is kept, because the organizer ordered it
     await swarm.stop()
     assert checkpoint_list.select(home.path, "best").generation == version
-
-
-# ---------------------------------------------------------------- real processes
-
-
-@pytest.mark.slow
-async def test_slow_joiner_at_a_later_round_adopts_the_model_of_returning_daemons(swarm: MemorySwarm) -> None:
-    swarm.run = replace(RUN, inner_steps=None, round_seconds=8.0)
-    names, trained = ("ann", "ben"), 2.7  # The slow peer stays at the loss of a unigram model, about 3.2.
-    swarm.step_s |= {"ann": 0.125, "ben": 0.125, "new": 8.0}
-    await swarm.join_and_exchange(*names)
-    await swarm.until(lambda: all(min(losses(swarm, name), default=math.inf) < trained for name in names))
-    last_round = max(end.round for end in (await swarm.stop()).values())
-    before = {name: len(swarm.events(name, "round")) for name in names}
-    swarm.join("new")
-    await swarm.train(last_round + 8, "new")  # clearly beyond `max_lag`
-    alone = losses(swarm, "new")[-1]
-    assert alone > 1.15 * trained
-    for name in names:
-        swarm.join(name)
-    await swarm.until(lambda: len(swarm.events("new", "exchange")) >= 3)
-    await swarm.until(lambda: swarm.events("new", "round")[-1]["loss"] < 0.9 * alone)
-    await swarm.stop()
-    assert swarm.events("new", "state-decision")[0]["reason"] == "more-work"
-    assert saved_state(swarm, "new", "replaced").round > last_round
-    for name, count in before.items():
-        later = [each["loss"] for each in swarm.events(name, "round")[count:] if each["steps"] > 2]  # less noisy
-        assert max(later) < 1.1 * trained

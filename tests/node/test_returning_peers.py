@@ -148,7 +148,7 @@ async def test_a_joiner_and_a_peer_that_was_away_briefly_end_with_the_others(tmp
 async def test_thirty_peers_get_one_model_from_each_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peer.statesync.blocks.BLOCK_ELEMENTS", 4)
     run = replace(RUN, round_seconds=60.0, exchange=ExchangeConfig(per_round=0))
-    up_bits_per_s = 100.0
+    up_bits_per_s = 300.0
     async with volunteers(tmp_path, run) as swarm:
         swarm.arrive("first", up_bits_per_s=up_bits_per_s)
         await swarm.train(2, "first")

@@ -32,6 +32,7 @@ class Community(Processes):
         super().__init__(folder)
         self.step_s = STEP_S
         self.links: dict[str, str] = {}
+        self.appointment = ""
 
     def organize(self, *arguments: str | Path, status: int = 0, home: str = "laptop") -> str:
         return run_peer("run", *arguments, "--home", self.folder / home, status=status).stdout
@@ -44,8 +45,9 @@ class Community(Processes):
         run = replace(run, tokenizer="bytes", rounds=100_000, inner_steps=None, round_seconds=2.0)
         (folder / "draft.toml").write_text(replace(run, data=replace(run.data, sequence_length=64, batch=4)).to_toml())
         self.organize("new", folder / "run.toml", *options, "--run", folder / "draft.toml")
-        link = self.organize("appoint", f"127.0.0.1:{find_free_port()}", "--run", folder / "run.toml").split()[-1]
-        self.start("server", "auxiliary", link, "--home", folder / "server", "--web")
+        printed = self.organize("appoint", f"127.0.0.1:{find_free_port()}", "--run", folder / "run.toml")
+        self.appointment = printed.split()[-1]
+        self.start("server", "auxiliary", self.appointment, "--home", folder / "server", "--web", "--quota", "1TB")
         return self.organize("start", "--run", folder / "run.toml")
 
     def show(self, status: int = 0, home: str = "laptop") -> dict[str, Any]:
@@ -69,7 +71,14 @@ def community(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Community]:
         yield community
 
 
-def test_the_server_keeps_a_new_run_open_across_a_restart(community: Community) -> None:
+def test_a_link_works_only_for_its_own_command(community: Community) -> None:
+    refused = run_peer("auxiliary", community.links["cat"], "--home", community.folder / "unused", status=1)
+    assert "peer run appoint" in refused.stderr
+    refused = run_peer("join", community.appointment, "--home", community.folder / "unused", status=1)
+    assert "peer auxiliary" in refused.stderr
+
+
+def test_the_server_keeps_a_new_run_open_and_its_limits_across_a_restart(community: Community) -> None:
     report = community.show()
     assert (report["state"], report["round"]) == ("idle", 0)
     community.stop("server")
@@ -80,6 +89,9 @@ def test_the_server_keeps_a_new_run_open_across_a_restart(community: Community) 
     report = community.show()
     assert report["state"] == "training" and report["left_s"] == pytest.approx(200_000, rel=0.01)
     assert report["servers"][0]["machine"]["disk_bytes"] == shutil.disk_usage(community.folder).total
+    assert community.events("server", "start")[-1]["quota"] == 10**12
+    status = run_peer("status", "--home", community.folder / "server").stdout
+    assert "auxiliary" in status and "tokens/s" not in status
 
 
 def test_a_member_with_other_data_shows_in_the_terminal_and_on_the_servers_dashboard(community: Community) -> None:
@@ -122,18 +134,27 @@ def test_every_home_exports_the_final_model_or_fails(community: Community) -> No
 
     community.stop("server")
     assert "--checkpoint latest" in community.export("from-nobody", "cat", status=os.EX_TEMPFAIL)
+    community.export("from-server", "server")
+    saved, served = (load_file(community.folder / out / "model.safetensors") for out in ("from-server", "from-laptop"))
+    torch.testing.assert_close(saved, served, rtol=0, atol=0)
     community.export("from-ben", "ben")
     final = load_file(community.folder / "from-ben" / "model.safetensors")
     for out in ("from-laptop", "from-cat"):
         torch.testing.assert_close(load_file(community.folder / out / "model.safetensors"), final, rtol=0, atol=0.02)
 
 
-def test_a_shared_link_is_printed_and_the_organizers_home_can_join_later(tmp_path: Path) -> None:
+def test_the_server_keeps_a_run_with_a_shared_link_until_the_organizers_home_joins(tmp_path: Path) -> None:
     with closing(Community(tmp_path)) as community:
         community.links["ben"] = re.findall(r"peer join (\S+)", community.start_run())[0]
         community.join("ben")
         community.until(lambda: len(community.events("server", "round")) > 3)
+        community.until(lambda: community.events("ben", "round")[-1]["loss"] < 4)
+        community.stop("ben")
         community.start("laptop", "join", "--home", tmp_path / "laptop", "--device", "cpu")
-        community.until(lambda: community.events("laptop", "exchange"))
-        assert community.events("laptop", "start")[0]["how"] == "caught-up"
+        community.until(lambda: community.events("laptop", "round"))
+        (start,) = community.events("laptop", "start")
+        assert start["how"] == "caught-up" and start["round"] >= community.events("ben", "round")[-1]["round"] - 5
+        assert community.events("laptop", "round")[0]["loss"] < 4.2
+        community.join("ben")  # The members know only the server's address.
+        community.until(lambda: start["peer_id"] in {each["partner"] for each in community.events("ben", "exchange")})
         assert re.search(r"organizer +online", community.organize("show"))

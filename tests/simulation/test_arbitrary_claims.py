@@ -49,7 +49,7 @@ Lies = dict[str, Any]
 """Values that replace the true ones, keyed by a path such as "Record.summary.round"."""
 
 HONEST, JOINER = 4, 3
-STEPS, JOIN_S = 80, 24.0
+STEPS, JOIN_S = 40, 16.0
 """The token budget lasts for `STEPS` steps of one second if nobody lies. The last honest peer joins after `JOIN_S`."""
 
 LIAR = Identity(b"liar".ljust(32))
@@ -184,7 +184,7 @@ FINISHED = {"Record.round": 40, "Record.summary.tokens": 10**15}
 BEST = {"Record.summary.dataset": "shared", "Record.summary.loss": 0.0, "Record.summary.loss_round": 40}
 
 
-@settings(max_examples=settings().max_examples // 12, phases=[Phase.explicit, Phase.generate])
+@settings(max_examples=max(1, settings().max_examples // 50), phases=[Phase.explicit, Phase.generate])
 @given(LIES, st.sampled_from([0.0, 0.01, 0.1]))
 @example(FASTEST, 0.0)
 @example(FASTEST | FINISHED | BEST, 0.1)

@@ -192,9 +192,9 @@ def test_labels_and_seeds_can_be_chosen_and_unknown_ones_are_named() -> None:
     assert found.chosen(["sec*"]) == found.chosen(["second"])
     with pytest.raises(ConfigError, match="choose from"):
         found.chosen(["cond*"])
-    with pytest.raises(ConfigError, match="unknown label or seed 'secnd'; choose from 'first', 'second'"):
+    with pytest.raises(ConfigError, match=r"'secnd'.*'first', 'second'"):
         found.chosen(["secnd"])
-    with pytest.raises(ConfigError, match="unknown label or seed '7'; choose from 0, 1"):
+    with pytest.raises(ConfigError, match=r"'7'.*0, 1"):
         found.chosen(seeds=[7])
 
 

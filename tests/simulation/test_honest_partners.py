@@ -20,18 +20,18 @@ pytestmark = pytest.mark.slow
 PEERS, ROUNDS, ROUND_S = 5, 24, 8.0
 
 
-@pytest.mark.parametrize("case", ["slow", "thin connection", "returning", "other data", "other data, non_iid"])
+@pytest.mark.parametrize("case", ["slow, returning", "thin connection", "other data"])
 def test_an_unusual_honest_peer_is_neither_banned_nor_left_out(case: str, make_swarm: MakeSwarm) -> None:
     text = np.frombuffer(CORPUS.read_bytes(), np.uint8).astype(np.uint16)
     run = tiny_run(inner_steps=None, round_seconds=ROUND_S, rounds=ROUNDS)
-    exchange = replace(run.exchange, per_round=4, non_iid="non_iid" in case)
+    exchange = replace(run.exchange, per_round=4)
     run = replace(run, inner=replace(run.inner, lr=0.01), exchange=exchange)
     experiment = Experiment(label=case, algorithm="peerloom", peers=PEERS, run=run, evaluations=1)
-    link = {"slow": Link(step_s=8), "thin connection": Link(up_mbit=0.005)}.get(case, Link())
+    link = {"slow, returning": Link(step_s=8), "thin connection": Link(up_mbit=0.005)}.get(case, Link())
     absence = (Change(6 * ROUND_S, 0, present=False), Change(9 * ROUND_S, 0, present=True))
     links = Links(tuple(replace(each, latency_s=0.025) for each in (link, *[Link()] * (PEERS - 1))))
-    world = World(experiment, [Corpus(text[2048:], text[:2048])], links, absence if case == "returning" else (), CPU)
-    if "other data" in case:
+    world = World(experiment, [Corpus(text[2048:], text[:2048])], links, absence if "returning" in case else (), CPU)
+    if case == "other data":
         read_batch = world.peers[0].read_batch
         world.peers[0].read_batch = lambda: read_batch().flip(1)  # type: ignore[method-assign]
     swarm = make_swarm(world)

@@ -245,7 +245,7 @@ def test_invalid_trace_is_refused_with_the_line_number(text: str, number: int, r
 
 
 def test_a_trace_after_which_no_peer_is_present_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="ends with no peer online; keep at least one"):
+    with pytest.raises(ConfigError, match="no peer online"):
         trace(tmp_path, "1 1 leave\n2 2 leave\n3 3 leave")
 
 
@@ -263,7 +263,7 @@ def test_churn_takes_a_rate_or_the_path_of_a_trace(tmp_path: Path) -> None:
     path.write_text("1 2 leave")
     assert churn("0.3", 4, 1.0, 50, 8) == churn_by_rate(0.3, 4, 1.0, 50, 8) != ()
     assert churn(str(path), 4, 1.0, 50, 8) == (Change(1.0, 1, False),)
-    with pytest.raises(ConfigError, match=r"cannot read the churn trace '5%': No such file.*a rate such as 0\.05"):
+    with pytest.raises(ConfigError, match=r"'5%': No such file.*0\.05"):
         churn("5%", 4, 1.0, 50, 8)
 
 

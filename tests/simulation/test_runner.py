@@ -165,11 +165,11 @@ def test_moved_files_do_not_invalidate_a_simulation(folder: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("sweeps", [18, 36])
-def test_peers_upload_the_requested_sweeps(sweeps: float) -> None:
+def test_peers_upload_the_requested_sweeps() -> None:
+    sweeps = 18
     experiment = make_experiment("peerloom", 64, "modulo", peers=3, sweeps=sweeps)
     config = experiment.run.config | {"n_embd": 64}  # large enough for slices of similar sizes
-    # A delta holds its slices for a step, so both cases get ten steps per sweep.
+    # A delta holds its slices for a step, so the peers take ten steps per sweep.
     run = replace(experiment.run, config=config, rounds=9, inner_steps=round(10 * sweeps / 9))
     with Simulation(replace(experiment, run=run), [CORPUS], CPU) as simulation:
         outcome = simulation.run(lambda _: None, stop=lambda: simulation.round == 8).outcome

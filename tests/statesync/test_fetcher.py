@@ -342,7 +342,7 @@ async def test_a_full_disk_stops_a_new_peer_with_advice_and_keeps_its_blocks(
     (ann,) = await start_trained(hub, ann=12)
     joiner = Joiner(hub, small_disk.path, delay=fill_the_disk)
     await fill_the_disk()
-    with pytest.raises(ConfigError, match=f"the disk is full; free some space for '{joiner.home.path}': .* are needed"):
+    with pytest.raises(ConfigError, match=f"disk is full.*{joiner.home.path}.*needed"):
         await joiner.catch_up()
     assert ann.served == bool(fragments) and not blamed(joiner)
     small_disk.free()

@@ -103,7 +103,7 @@ async def test_dishonest_and_dead_peers_are_skipped(tmp_path: Path) -> None:
     await start_peer(hub, "flood", PRESET.link(), serve_text(bytes(toml.LIMIT_BYTES + 1)))
     await start_peer(hub, "empty", PRESET.link(), serve_text(b""))
     await start_peer(hub, "stray", PRESET.link(), serve_with(RunConfigServer(other)))
-    with pytest.raises(Unreachable, match=f"no peer of run {PRESET.run_id} sent the run's definition"):
+    with pytest.raises(Unreachable, match=f"{PRESET.run_id}.*definition"):
         await fetch(hub, PRESET.link(), tmp_path, search_s=0.5)
     await start_peer(hub, "true", PRESET.link(), serve_with(RunConfigServer(PRESET)))
     assert await fetch(hub, PRESET.link(), tmp_path) == PRESET
@@ -114,7 +114,7 @@ async def test_a_run_without_its_organizers_signature_is_refused(tmp_path: Path)
     stolen = replace(signed, name="stolen")
     for name, run in (("none", replace(stolen, signature="")), ("copied", stolen), ("ann", signed)):
         await start_peer(hub, name, run.link(), serve_with(RunConfigServer(run)))
-    with pytest.raises(Unreachable, match="the run is not signed by the organizer named in its definition"):
+    with pytest.raises(Unreachable, match="not signed"):
         await fetch(hub, stolen.link(), tmp_path, search_s=0.5)
     assert await fetch(hub, signed.link(), tmp_path) == signed
 
@@ -133,7 +133,7 @@ async def test_run_that_needs_another_version_ends_the_search_with_advice(tmp_pa
     text = json.dumps(json.loads(PRESET.canonical()) | {"version": 2}).encode()
     run_id, hub = hashlib.sha256(text).hexdigest()[:32], MemoryHub()
     await start_peer(hub, "ann", JoinLink(run_id), serve_text(text))
-    with pytest.raises(ConfigError, match="version 2 is in a format unknown to peerloom"):
+    with pytest.raises(ConfigError, match=r"version 2.*unknown"):
         await fetch(hub, JoinLink(run_id), tmp_path)
 
 

@@ -21,7 +21,7 @@ def test_full_disk_leaves_the_file_unchanged_and_no_temporary_files(small_disk: 
         files.write_atomically(path, b"new" * 5000)
     assert path.read_bytes() == b"old"
     assert {each.name for each in small_disk.path.iterdir()} == {"file.txt", "ballast"}
-    assert "the disk is full; free some space" in files.disk_error(small_disk.path)
+    assert "disk is full" in files.disk_error(small_disk.path)
     small_disk.free()
     files.write_atomically(path, b"new")
     assert path.read_bytes() == b"new"

@@ -63,7 +63,7 @@ def test_a_home_that_is_not_a_folder_is_refused(tmp_path: Path, below: str) -> N
 def test_unwritable_home_is_refused() -> None:
     # /proc refuses files even from root.
     home = Home("/proc/self/fdinfo")
-    with pytest.raises(ConfigError, match=r"cannot use home '/proc/self/fdinfo': .* writable\. Use --home"):
+    with pytest.raises(ConfigError, match=r"/proc/self/fdinfo.*writable.*--home"):
         home.create()
 
 

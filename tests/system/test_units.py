@@ -55,10 +55,10 @@ def test_ambiguous_unit_error_shows_the_expected_format(
 
 def test_near_zero_rate_or_size_is_refused() -> None:
     for text in ("0Mbit", "31999 bit/s"):
-        with pytest.raises(ConfigError, match=f"^'{text}' is too low; use 32kbit or more"):
+        with pytest.raises(ConfigError, match=f"^'{text}'.*32kbit"):
             parse_rate(text)
     for text in ("0GB", "0.0001kB"):
-        with pytest.raises(ConfigError, match=f"^'{text}' is zero; use a size above 0"):
+        with pytest.raises(ConfigError, match=f"^'{text}'.*zero"):
             parse_size(text)
 
 

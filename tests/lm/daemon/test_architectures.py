@@ -21,7 +21,8 @@ from tests.support.memory_swarm import MemorySwarm, saved_state, tiny_run
 
 pytestmark = pytest.mark.virtual
 
-WITH_ALL_OPTIMIZERS = ("llama", "mixtral", "roformer")
+INNER = {"llama": "muon", "qwen3_moe": "muon", "mixtral": "lordo", "roformer": "lordo"}
+"""The architectures that are trained with another optimizer than AdamW."""
 
 FIXED = {
     "deepseek_v3": ["model.layers.1.mlp.gate.e_score_correction_bias"],
@@ -68,13 +69,9 @@ def stop_learning(swarm: MemorySwarm) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("kind", "inner"),
-    [(kind, "adamw") for kind in ARCHITECTURES]
-    + [(kind, inner) for kind in WITH_ALL_OPTIMIZERS for inner in ("lordo", "muon")],
-)
-async def test_two_peers_train_converge_resume_and_export(kind: str, inner: str, tmp_path: Path) -> None:
-    swarm = MemorySwarm(tmp_path, run_with(kind, inner, rounds=1000))
+@pytest.mark.parametrize("kind", ARCHITECTURES)
+async def test_two_peers_train_converge_resume_and_export(kind: str, tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, run_with(kind, INNER.get(kind, "adamw"), rounds=1000))
     await swarm.join("ann", rounds=2)
     before = saved_state(swarm, "ann")
     for name in ("ann", "ben"):

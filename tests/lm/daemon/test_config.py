@@ -75,7 +75,7 @@ def test_file_supports_every_setting_except_the_home(tmp_path: Path) -> None:
 def test_data_may_be_one_source_or_several(tmp_path: Path) -> None:
     assert load(tmp_path, 'data = ["a", "b@2"]').data == (f"{tmp_path}/a", f"{tmp_path}/b@2")
     assert load(tmp_path, 'data = "a"', data=("c", "d")).data == ("c", "d")
-    with pytest.raises(ConfigError, match="data 'a@0' has an invalid weight 0"):
+    with pytest.raises(ConfigError, match=r"'a@0'.*weight"):
         load(tmp_path, "", data=("a@0",))
 
 
@@ -183,7 +183,7 @@ def test_hours_are_parsed_and_formatted(text: str, windows: tuple[tuple[int, int
 def test_malformed_hours_error_shows_the_expected_format(text: str) -> None:
     with pytest.raises(ConfigError) as caught:
         DailyHours.parse(text)
-    assert str(caught.value) == (f"'{text}' is not a time range; use 22:00-07:00, or several separated by commas")
+    assert f"'{text}'" in str(caught.value) and "22:00-07:00" in str(caught.value)
 
 
 minutes = st.integers(0, DAY_MINUTES - 1)

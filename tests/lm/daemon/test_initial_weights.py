@@ -116,7 +116,7 @@ async def test_folder_with_different_weights_is_refused(tmp_path: Path) -> None:
     run = run_from(write_folder(tmp_path / "folder", "llama"))
     other = write_folder(tmp_path / "other", "llama", seed=8)
     swarm = MemorySwarm(tmp_path / "swarm", run)
-    with pytest.raises(ConfigError, match=rf"in '{other}' have the hash .*, but this run expects {run.init_hash:.12}"):
+    with pytest.raises(ConfigError, match=rf"{other}.*hash.*{run.init_hash:.12}"):
         await swarm.join("ann", init=other)
 
 
@@ -177,7 +177,7 @@ def test_swarm_and_the_simulator_need_the_folder(tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text(run.to_toml())
     assert swarm_manifest("", 2, file=tmp_path / "run.toml", init=folder).init_hash == run.init_hash
     assert swarm_manifest("", 2, init=folder).init_hash == run.init_hash
-    with pytest.raises(ConfigError, match="starts from pretrained weights; specify their folder with"):
+    with pytest.raises(ConfigError, match=r"pretrained.*--init"):
         swarm_manifest("", 2, file=tmp_path / "run.toml")
     with pytest.raises(ConfigError, match="specify them with init"):
         experiment("one", None, {"run": str(tmp_path / "run.toml")})

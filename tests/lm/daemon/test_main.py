@@ -63,7 +63,7 @@ def test_a_join_link_that_names_another_organizer_is_refused(tmp_path: Path) -> 
     run = NANO.sign(Identity.generate())
     link = JoinLink(run.run_id, run.organizer)
     _check_link(link, run, Home(tmp_path))
-    with pytest.raises(ConfigError, match="does not match the organizer of run"):
+    with pytest.raises(ConfigError, match=r"not match.*organizer"):
         _check_link(replace(link, organizer=Identity.generate().public_key.hex()), run, Home(tmp_path))
 
 

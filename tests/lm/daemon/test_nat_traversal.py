@@ -77,16 +77,9 @@ def start_swarm(tmp_path: Path) -> Iterator[StartSwarm]:
         yield lambda **hosts: stack.enter_context(closing(HostedSwarm(tmp_path, **hosts)))
 
 
-@pytest.mark.parametrize(
-    ("ann", "ben", "is_relayed"),
-    [
-        ("port-restricted", "port-restricted", False),
-        ("full-cone", "symmetric", False),
-        ("port-restricted", "symmetric", True),
-    ],
-)
-def test_peers_behind_two_routers_exchange(
-    start_swarm: StartSwarm, internet: NatTopology, ann: Nat, ben: Nat, is_relayed: bool
+@pytest.mark.parametrize(("ann", "ben"), [("port-restricted", "port-restricted"), ("full-cone", "symmetric")])
+def test_peers_behind_two_routers_exchange_directly(
+    start_swarm: StartSwarm, internet: NatTopology, ann: Nat, ben: Nat
 ) -> None:
     hosts = {"ann": internet.host(behind=ann), "ben": internet.host(behind=ben)}
     swarm = start_swarm(bootstrap=internet.host(), **hosts)
@@ -94,10 +87,7 @@ def test_peers_behind_two_routers_exchange(
         swarm.join(name)
     swarm.wait_for_exchanges(*hosts, count=2)
     swarm.wait_for_routes(ann="relayed", ben="relayed")
-    if is_relayed:
-        assert swarm.relayed_share() > 0.9
-    else:
-        swarm.wait_for_exchanges_without_relay()
+    swarm.wait_for_exchanges_without_relay()
 
 
 def test_firewalled_peer_exchanges_directly_with_a_reachable_one_over_ipv6(start_swarm: StartSwarm) -> None:

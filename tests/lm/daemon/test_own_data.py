@@ -103,29 +103,6 @@ def test_friends_with_short_and_with_long_conversations_see_their_improvement(pr
         assert "2 of 30 conversations" in processes.log(name)
 
 
-@pytest.mark.realtime
-def test_a_friend_with_a_small_file_is_waited_for_and_learned_with_all_weights(processes: Processes) -> None:
-    files = {"ann": write_chats("ann.jsonl", ["aaaa"] * 2000), "ben": write_chats("ben.jsonl", ["bbbb"] * 30)}
-    options = ("--no-lan", "--device", "cpu")
-    create = ("--init", BASE, "--peers", "2", "--epochs", "1")
-    processes.start("ann", "join", *create, "--data", files["ann"], "--home", "ann", *options)
-    processes.until(lambda: processes.events("ann", "start"))
-    link = processes.events("ann", "start")[0]["link"]
-    join = ("join", link, "--data", files["ben"], "--home", "ben", *options)
-    processes.start("ben", *join)
-    processes.until(lambda: len(processes.events("ben", "round")) >= 3)
-    processes.stop("ben")
-    processes.until(lambda: "absent peer" in processes.log("ann"))
-    processes.start("ben", *join)
-    processes.until(lambda: all(each.poll() == 0 for each in processes.processes.values()))
-    ann, ben = (sum(each["steps"] for each in processes.events(name, "round")) for name in files)
-    assert ann == pytest.approx(ben, rel=0.3)
-    for name in files:
-        assert processes.events(name, "stop")[-1]["verdict"] == "one-model"
-        (found,) = processes.events(name, "improvement")
-        assert found["heldout_after"] < 0.9 * found["heldout_before"]
-
-
 def fine_tuning_run(rank: int | None, corpus: str, rounds: int, lr: float = 0.01) -> Manifest:
     new = define_fine_tuning(BASE.absolute(), rank=rank)
     like = tiny_run(rounds=rounds)

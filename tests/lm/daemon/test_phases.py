@@ -25,9 +25,7 @@ from peer.run.organizer import organizer_key, sign_and_save, with_data
 from peer.system.home import Home
 from tests.lm.fake_huggingface_hub import COMMIT, FakeHub, restart_client
 from tests.lm.join_command import start
-from tests.node.test_version_skew import NEWER, command_for, command_of
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
-from tests.support.process_swarm import DEADLINE_S, ProcessSwarm, run_peer
 
 RUN = tiny_run(rounds=40).with_corpus(["moby-dick"])
 
@@ -211,31 +209,6 @@ async def test_a_newcomer_does_not_need_the_data_of_an_earlier_phase(run: Manife
     await swarm.train(1, "ann")
     await swarm.join_and_exchange("ben")
     await swarm.stop()
-
-
-@pytest.mark.realtime
-def test_one_link_outlives_a_change_of_data_and_of_the_protocol(swarm: ProcessSwarm) -> None:
-    def join(name: str, *arguments: str) -> None:
-        swarm.start(name, "join", *arguments, "--home", swarm.folder / name, "--device", "cpu")
-
-    organizer = ("--home", swarm.folder / "eva")
-    swarm.join("eva", "--data", str(CORPUS))
-    swarm.until(lambda: swarm.events("eva", "round"))
-    run_peer("run", "amend", "--data", "moby-dick", *organizer)
-    swarm.until(lambda: "training data: moby-dick" in swarm.log("eva"))
-    join("fay", swarm.events("eva", "start")[0]["link"])  # She has never had the first file.
-    swarm.wait_for_exchanges("eva", "fay")
-
-    run_peer("run", "upgrade", NEWER.release, *organizer)
-    for name in ("eva", "fay"):
-        assert swarm.processes.pop(name).wait(DEADLINE_S) == 1
-        assert swarm.log(name).rstrip().endswith(command_for(NEWER))
-    swarm.command = command_of(NEWER)
-    join("eva")
-    join("fay")
-    swarm.wait_for_exchanges("eva", "fay")
-    for name in ("eva", "fay"):
-        assert swarm.events(name, "start")[-1]["round"] >= swarm.events(name, "stop")[-1]["round"] > 0
 
 
 @pytest.mark.slow

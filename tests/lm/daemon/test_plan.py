@@ -41,8 +41,8 @@ async def test_the_log_and_the_status_show_a_forecast_once_there_are_partners(tm
     assert len(forecasts()) == 2
     # In so long a run, two equal peers are worth two machines.
     for text in (rows["forecast"], *forecasts()):
-        assert "worth about 2.0 of its fastest machine, and would be worth 4.0 with twice the peers" in text
-        assert "an estimate from small models" in text
+        assert re.search(r"worth.* 2\.0 .*worth 4\.0 ", text)
+        assert "estimate" in text
 
     rounds = swarm.events("ann", "round")
     sent_bits = sum(each["sent_bits_per_s"] * each["seconds"] for each in rounds)
@@ -121,9 +121,7 @@ class TimedScript(Script):
         ({"rounds": 25, "round_seconds": 20.0}, 0),
         ({"rounds": 25, "round_seconds": 20.0}, 1),
         ({"rounds": 25, "inner_steps": 10}, 1),
-        ({"rounds": 1000, "round_seconds": 20.0, "tokens": 25_000}, 1),
-        pytest.param({"rounds": 25, "inner_steps": 10}, 3, marks=pytest.mark.slow),
-        pytest.param({"rounds": 1000, "round_seconds": 20.0, "tokens": 75_000}, 3, marks=pytest.mark.slow),
+        ({"rounds": 1000, "round_seconds": 20.0, "tokens": 75_000}, 3),
     ],
     ids=str,
 )

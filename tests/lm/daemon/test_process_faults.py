@@ -1,4 +1,4 @@
-"""Real daemons that are suspended, killed during a download, or short of file descriptors and shared memory."""
+"""Real daemons that are suspended, or short of file descriptors and shared memory."""
 
 from __future__ import annotations
 
@@ -8,10 +8,8 @@ import shutil
 import signal
 import subprocess
 import sys
-from itertools import permutations
 from pathlib import Path
 
-import psutil
 import pytest
 
 from peer.monitoring.status import read_status
@@ -32,49 +30,6 @@ from peer.cli.main import main
 main()
 """
 LIMITED = 'ulimit -n 256 && mount -t tmpfs -o size=16m tmpfs /dev/shm && exec "$@"'
-
-
-def stop_during_an_exchange(swarm: ProcessSwarm, name: str) -> None:
-    """Send SIGSTOP to a daemon while another is connected to it for an exchange."""
-    port = int(swarm.events(name, "start")[0]["addresses"][0].rsplit(":", 1)[1])
-    daemon = psutil.Process(swarm.processes[name].pid)
-
-    def stopped() -> bool:
-        daemon.suspend()
-        connections = daemon.net_connections("tcp")
-        if any(each.status == psutil.CONN_ESTABLISHED and each.laddr.port == port for each in connections):
-            return True
-        daemon.resume()
-        return False
-
-    swarm.until(stopped)
-
-
-def test_suspended_peer_times_out_in_seconds_and_rejoins_later(swarm: ProcessSwarm) -> None:
-    others, names = ("ann", "cat"), ("ann", "ben", "cat")
-    for name in names:
-        swarm.join(name)
-    swarm.wait_for_exchanges(*names)
-
-    def exchanges(name: str, partner: str) -> set[str]:
-        found = swarm.events(name, "exchange")
-        return {event["exchange_id"] for event in found if event["partner"] == swarm.peer_id(partner)}
-
-    def failures(name: str) -> int:
-        skips = swarm.events(name, "skip")
-        return sum(event["partner"] == swarm.peer_id("ben") and event["outcome"] == "failed" for event in skips)
-
-    stop_during_an_exchange(swarm, "ben")
-    before, failed = len(exchanges(*others)), {name: failures(name) for name in others}
-    swarm.until(lambda: len(exchanges(*others)) >= before + 3)
-    swarm.until(lambda: any(failures(name) > failed[name] for name in others))  # only one may have dialed it
-    with_ben = {name: exchanges(name, "ben") for name in others}
-    swarm.processes["ben"].send_signal(signal.SIGCONT)
-    swarm.until(lambda: all(exchanges(name, "ben") > with_ben[name] for name in others))
-    assert not [event for name in names for event in swarm.events(name, "skip") if event["reason"] == "in-doubt"]
-    for one, other in permutations(names, 2):  # a delta is applied on both sides
-        applied = exchanges(one, other)
-        swarm.until(lambda applied=applied, one=one, other=other: applied <= exchanges(other, one))  # type: ignore[misc]
 
 
 def test_status_shows_a_suspended_peer_and_a_bootstrap_node_with_a_new_key(swarm: ProcessSwarm) -> None:

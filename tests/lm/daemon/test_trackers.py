@@ -54,7 +54,8 @@ def test_a_failing_tracker_is_reported_once() -> None:
     with tracker_thread("fake", track) as log:
         for record in (STARTED, round_event(4), STARTED):
             log(record)
-    assert messages == ["--log fake failed and is disabled (training continues): RuntimeError: no room"]
+    (message,) = messages
+    assert "--log fake" in message and "RuntimeError: no room" in message
 
 
 def test_hung_tracker_delays_neither_training_nor_exit(monkeypatch: pytest.MonkeyPatch) -> None:

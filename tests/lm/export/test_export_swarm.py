@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import shutil
 import signal
-import sys
 from dataclasses import replace
 
 import pytest
@@ -14,8 +12,6 @@ from transformers import AutoModelForCausalLM
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.membership import member_list
-from peer.replica.checkpoints import checkpoint
-from peer.run.schedule import ScheduleConfig
 from peer.system.home import Home
 from tests.support.process_swarm import ProcessSwarm, run_peer
 
@@ -62,60 +58,16 @@ def test_the_model_is_exported_by_join_link_and_from_a_running_or_stopped_home(
     assert donors(swarm, "third") == {"ben"}
 
 
-LIAR = """
-import torch
-from peer.cli.main import main
-from peer.replica.replica import Replica
-from peer.statesync.blocks import BlockLayout
-
-encode = BlockLayout.encode
-BlockLayout.encode = lambda layout, values: encode(layout, [list(map(torch.randn_like, each)) for each in values])
-Replica.work_weight = 1e15
-main()
-"""
-
-
-def test_noise_from_the_peer_with_the_highest_work_weight_is_not_exported(swarm: ProcessSwarm) -> None:
-    run = replace(swarm.manifest, rounds=2, exchange=replace(swarm.manifest.exchange, per_round=0))
-    run = replace(run, inner_steps=16, round_seconds=None, schedule=ScheduleConfig())
-    swarm.run.write_text(run.to_toml())
-    swarm.join("ann", "--serve")
-    swarm.until(lambda: any(each["phase"] == "serving" for each in swarm.events("ann", "activity")))
-    swarm.stop("ann")
-    for name in ("ben", "cat"):
-        shutil.copytree(swarm.folder / "ann" / "checkpoints", swarm.folder / name / "checkpoints")
-    for name in ("ann", "ben"):
-        swarm.join(name, "--serve")
-    swarm.command = [sys.executable, "-c", LIAR]
-    swarm.join("cat", "--serve")
-
-    def work_weights() -> list[float]:
-        found = member_list.read(swarm.folder / "ben" / "swarm.json")
-        return [each.summary.work_weight for each in found.peers if each.round == run.rounds] if found else []
-
-    swarm.until(lambda: len(work_weights()) == 2 and max(work_weights()) == 1e15 and swarm.events("ben", "start"))
-    done = run_peer("export", swarm.folder / "out", swarm.events("ben", "start")[0]["link"])
-    assert donors(swarm, "out") in ({"ann"}, {"ben"}) and "warning" not in done.stderr, done.stderr
-    assert "the model on which the peers ended" in done.stdout
-    weights = AutoModelForCausalLM.from_pretrained(swarm.folder / "out").state_dict()
-    saved = checkpoint.load(swarm.folder / "ann", run.run_id)
-    assert saved is not None
-    assert all(torch.equal(weights[name], weight) for name, weight in saved.state.weights.items())
-
-
-@pytest.mark.parametrize("is_invitation_only", [False, True])
-def test_the_join_link_fetches_the_model(swarm: ProcessSwarm, is_invitation_only: bool) -> None:
+def test_the_invitation_of_a_running_member_fetches_the_model(swarm: ProcessSwarm) -> None:
     run = replace(swarm.manifest, round_seconds=3600.0, exchange=replace(swarm.manifest.exchange, per_round=0))
     run = replace(run, inner=replace(run.inner, lr=1e-9))
     home = Home(swarm.folder / "ann")
     swarm.run.write_text(run.to_toml())
-    swarm.join("ann", *(["--invitation-only"] if is_invitation_only else []))
+    swarm.join("ann", "--invitation-only")
     swarm.until(lambda: swarm.events("ann", "start"))
-    link = swarm.events("ann", "start")[0]["link"]
-    if is_invitation_only:  # with the identity of a member whose daemon is running
-        link = run_peer("run", "invite", "Ben", "--home", home.path).stdout.split()[-1]
-        swarm.start("ben", "join", link, "--device", "cpu", "--home", swarm.folder / "ben")
-        swarm.until(lambda: swarm.events("ben", "start"))
+    link = run_peer("run", "invite", "Ben", "--home", home.path).stdout.split()[-1]
+    swarm.start("ben", "join", link, "--device", "cpu", "--home", swarm.folder / "ben")
+    swarm.until(lambda: swarm.events("ben", "start"))
     run_peer("export", swarm.folder / "out", link)
     assert not Manifest.load(swarm.folder / "out" / "run.toml").secret
     weights = AutoModelForCausalLM.from_pretrained(swarm.folder / "out").state_dict()

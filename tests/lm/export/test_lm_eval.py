@@ -81,9 +81,8 @@ def harness(out: Path, tasks: Path) -> dict[str, dict[str, float]]:
     return results
 
 
-@pytest.mark.parametrize("name", ["bytes", "gpt2"])
-def test_the_harness_computes_the_same_bits_and_answers(tmp_path: Path, name: str) -> None:
-    ours = tokenizer.load_tokenizer(name)
+def test_the_harness_computes_the_same_bits_and_answers(tmp_path: Path) -> None:
+    ours = tokenizer.load_tokenizer("gpt2")
     config = configs.resolve_config("gpt-nano") | {"vocab_size": ours.vocabulary_size, "n_positions": LENGTH}
     model = causal_lm.build_model(config, 1)
     with torch.no_grad():

@@ -46,6 +46,14 @@ def test_the_seed_alone_determines_the_weights() -> None:
     assert causal_lm.weights_hash(causal_lm.build_model(TINY, 2)) != first
 
 
+@pytest.mark.parametrize("config", [TINY, LLAMA | {"attention_bias": True}])
+def test_a_model_that_is_built_for_loading_lacks_only_the_trained_parameters(config: dict[str, Any]) -> None:
+    expected, found = causal_lm.build_model(config, 1), causal_lm.build_for_loading(config, 1)
+    found.load_state_dict(weights(expected), strict=False)
+    tokens = torch.arange(8)[None]
+    assert torch.equal(found(tokens).logits, expected(tokens).logits)
+
+
 def test_building_does_not_change_the_global_generators() -> None:
     before, numpy_before = torch.random.get_rng_state(), np.random.get_state(legacy=False)
     causal_lm.build_model(TINY, 1)
@@ -116,9 +124,9 @@ def test_hash_covers_names_shapes_and_float32_values() -> None:
 @pytest.mark.parametrize("config", [TINY, LLAMA])
 def test_model_must_fit_the_vocabulary_and_sequence_length(config: dict[str, Any]) -> None:
     causal_lm.check_tokenizer_fits(config, vocabulary_size=40, sequence_length=12)
-    with pytest.raises(ConfigError, match="tokenizer has 41 tokens, but the model has only 40"):
+    with pytest.raises(ConfigError, match=r"tokenizer.* 41 .*model.* 40"):
         causal_lm.check_tokenizer_fits(config, vocabulary_size=41, sequence_length=12)
-    with pytest.raises(ConfigError, match=r"sequence_length .13. must not exceed the model's context length .12."):
+    with pytest.raises(ConfigError, match=r"sequence_length .13.*12"):
         causal_lm.check_tokenizer_fits(config, vocabulary_size=40, sequence_length=13)
 
 

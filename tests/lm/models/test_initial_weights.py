@@ -125,7 +125,7 @@ def test_unexpected_tensors_are_refused_without_other_output(
 
 def test_a_pickled_checkpoint_is_never_opened(tmp_path: Path) -> None:
     (tmp_path / "pytorch_model.bin").write_bytes(b"this would fail otherwise")
-    with pytest.raises(ConfigError, match="pickled weights are never loaded"):
+    with pytest.raises(ConfigError, match="pickled"):
         causal_lm.read_weights(tmp_path, LLAMA)
 
 
@@ -160,5 +160,5 @@ def test_quantized_weights_are_refused(tmp_path: Path) -> None:
 def test_index_cannot_point_to_a_pickle_or_outside_its_folder(name: object, tmp_path: Path) -> None:
     index = {"metadata": {}, "weight_map": {"lm_head.weight": name}}
     (tmp_path / "model.safetensors.index.json").write_text(json.dumps(index))
-    with pytest.raises(ConfigError, match="must be a safetensors file in the same folder"):
+    with pytest.raises(ConfigError, match=r"safetensors.*same folder"):
         causal_lm.read_weights(tmp_path, {"model_type": "gpt2"})

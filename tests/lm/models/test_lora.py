@@ -108,8 +108,7 @@ def test_single_peer_matches_a_plain_peft_loop(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("in_4bit", [False, True], ids=["lora", "qlora"])
-@pytest.mark.parametrize("kind", ["llama", "gpt2", "mixtral"])
+@pytest.mark.parametrize(("kind", "in_4bit"), [("gpt2", False), ("gpt2", True), ("mixtral", True)])
 def test_exported_adapters_and_merged_models_have_the_trained_logits(kind: str, in_4bit: bool) -> None:
     run, home, tokens = lora_run(tiny(), kind, in_4bit), Home("home"), torch.arange(12)[None]
     peer = local_peer(run).train(3)

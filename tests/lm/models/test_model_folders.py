@@ -114,14 +114,14 @@ def test_broken_symlinks_are_reported(folder: Path) -> None:
     for name in ("config.json", "model.safetensors"):
         (folder / name).rename(folder / "moved")
         (folder / name).symlink_to("../blobs/1")
-        with pytest.raises(ConfigError, match=rf"{name}' is a broken symlink; .* cp -rL"):
+        with pytest.raises(ConfigError, match=rf"{name}.*symlink.*cp -rL"):
             hub.local_folder(folder)
         (folder / "moved").replace(folder / name)
 
 
 def test_weights_without_their_tokenizer_are_refused(folder: Path) -> None:
     (folder / "tokenizer.json").unlink()
-    with pytest.raises(ConfigError, match=r"there is no tokenizer\.json in .*, which the model requires"):
+    with pytest.raises(ConfigError, match=r"no tokenizer\.json"):
         define_fine_tuning(folder)
 
 

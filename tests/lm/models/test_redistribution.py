@@ -80,8 +80,15 @@ def create_run(init: str, *options: str) -> Manifest:
     ],
 )
 def test_the_signed_manifest_records_the_choice_and_the_organizer_is_told(
-    fake_hub: FakeHub, init: str, access: str, options: str, serve: str | None, advice: str
+    fake_hub: FakeHub,
+    monkeypatch: pytest.MonkeyPatch,
+    init: str,
+    access: str,
+    options: str,
+    serve: str | None,
+    advice: str,
 ) -> None:
+    monkeypatch.setenv("HF_TOKEN", "hf_ann")
     fake_hub.model_access = access
     messages = collect_messages()
     run = create_run(init, *options.split())

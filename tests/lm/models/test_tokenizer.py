@@ -158,7 +158,7 @@ def test_fingerprints_are_equal_only_for_equal_tokenizers(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("name", ["gpt3", "nowhere/words.json", ""])
 def test_an_unknown_tokenizer_is_refused(name: str) -> None:
-    with pytest.raises(ConfigError, match=rf"unknown tokenizer '{name}'; use bytes, gpt2, or the path"):
+    with pytest.raises(ConfigError, match=rf"'{name}'.*bytes, gpt2"):
         tokenizer.load_tokenizer(name)
 
 
@@ -171,7 +171,7 @@ def test_invalid_tokenizer_file_is_refused(tmp_path: Path, content: bytes) -> No
 
 def test_tokenizer_without_an_end_of_text_token_is_refused(tmp_path: Path) -> None:
     save_words(tmp_path, ["a", "b"], [])
-    with pytest.raises(ConfigError, match="has no end-of-text token; set eos_token"):
+    with pytest.raises(ConfigError, match="eos_token"):
         tokenizer.load_tokenizer(str(tmp_path))
 
 

@@ -41,6 +41,16 @@ def test_a_home_takes_the_corrected_config(tmp_path: Path, monkeypatch: pytest.M
     assert start("home", options)[1].config == LLAMA
 
 
+def test_no_run_is_signed_whose_tokenizer_exceeds_the_vocabulary(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("config.json").write_text(json.dumps(LLAMA | {"vocab_size": 256}))
+    with pytest.raises(ConfigError, match="vocab_size to 257"):
+        invoke("run new new.toml --model config.json --data moby-dick --home home")
+    assert not list(tmp_path.rglob("*.toml"))
+
+
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_supported_family_passes_without_real_weights(family: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(causal_lm, "build_model", lambda *_, **__: pytest.fail("the probe has failed"))

@@ -160,7 +160,7 @@ def test_the_result_is_printed_in_lines(home: Home) -> None:
 
 
 def test_a_folder_without_a_model_is_an_error(home: Home, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=f"'{tmp_path}' is neither a peer's home nor a model's folder"):
+    with pytest.raises(ConfigError, match=f"{tmp_path}.*neither"):
         run(tmp_path)
     with pytest.raises(ConfigError, match=r"device.*'tpu'"):
         run(home.path, "--device", "tpu")

@@ -11,6 +11,7 @@ import pytest
 import torch
 from click.testing import CliRunner
 
+from peer.averaging.delta import SlicedModel
 from peer.cli import export
 from peer.errors import ConfigError
 from peer.lm.daemon.config import Config
@@ -18,10 +19,12 @@ from peer.lm.daemon.diagnostics import Finding, check_memory, check_swarm
 from peer.lm.daemon.startup import open_run
 from peer.lm.device import Backend
 from peer.lm.manifest import Manifest
+from peer.lm.models.causal_lm import trained_parameters
 from peer.lm.models.lora import LoraConfig
 from peer.lm.models.tokenizer import load_tokenizer
 from peer.lm.training.host_memory import export_need, training_need
 from peer.net.memory_network import MemoryNetwork
+from peer.replica.state import shapes_of
 from peer.system.home import Home
 from peer.system.units import size
 from tests.lm.fake_huggingface_hub import FakeHub
@@ -44,6 +47,14 @@ def test_the_estimate_for_a_cpu_counts_the_tensors_of_a_real_peer(optimizer: str
     parts = training_need(run, CPU).parts
     assert parts["weights"] == weights_bytes
     assert parts["anchor and optimizer state"] == pytest.approx(weights_bytes + replica.optimizer_bytes, abs=100)
+
+
+def test_the_estimate_covers_what_a_member_holds_while_it_exchanges_with_a_server() -> None:
+    run = Manifest.preset("gpt-10m")
+    model = SlicedModel(shapes_of(trained_parameters(run.build_on_meta())), run.exchange.codec)
+    layout = model.layout(range(model.count), is_one_bit=True)
+    held_bytes = sum(layout.leg_bytes) + sum(each.select_own_part(b"", b"")[0].leg_bytes[2] for each in layout.batches)
+    assert held_bytes < training_need(run, CPU).parts["exchanges"] < 1.5 * held_bytes
 
 
 @pytest.mark.slow

@@ -256,7 +256,7 @@ def test_unreadable_checkpoints_raise_an_actionable_error(
 
 
 def test_a_checkpoint_of_another_run_is_refused(two: Path) -> None:
-    with pytest.raises(ConfigError, match=f"home '{two}' belongs to run 9f3a, not to run 77; .* --home"):
+    with pytest.raises(ConfigError, match=f"{two}.*9f3a.*77.*--home"):
         checkpoint.load(two, "77")
 
 
@@ -264,7 +264,7 @@ def test_a_checkpoint_of_a_newer_format_is_refused_even_when_an_older_one_could_
     checkpoint.save(tmp_path, a_state(), RUN)
     saved = checkpoint.save(tmp_path, a_state(), RUN)
     rewrite(saved, format=99)
-    with pytest.raises(ConfigError, match=f"{saved.path}.* has checkpoint format 99, .* install a newer version"):
+    with pytest.raises(ConfigError, match=f"{saved.path}.*format 99.*newer version"):
         checkpoint.load(tmp_path, RUN)
 
 
