@@ -12,7 +12,7 @@ MARGIN = 20
 BARS_LEFT = 220
 BARS_WIDTH = 470
 BAR_HEIGHT = 16
-GROUP_HEIGHT = 4 * BAR_HEIGHT + 18
+GROUP_HEIGHT = 2 * BAR_HEIGHT + 18
 HEADER_HEIGHT = 84
 CURVES_LEFT, CURVES_WIDTH, CURVES_HEIGHT = 60, 670, 300
 PANEL_GAP = 24
@@ -21,12 +21,7 @@ CENTERED = 'text-anchor="middle"'
 DASHED = 'stroke-dasharray="4 3"'
 
 INK, FAINT_INK, LIMIT_COLOR = "#1c2030", "#5b6275", "#e9ebf0"
-METHODS = {
-    "peerloom": "#0b7f62",
-    "DiLoCo": "#8c4a08",
-    "Streaming DiLoCo": "#d9730d",
-    "DiLoCo without waiting": "#f2bf8c",
-}
+METHODS = {"peerloom": "#0b7f62", "Streaming DiLoCo": "#d9730d"}
 """The names and colors of a group's bars."""
 
 CURVE_COLORS = ("#0b7f62", "#d9730d", "#8e44ad", "#2b6cb0")
@@ -44,15 +39,12 @@ class Speedups(NamedTuple):
 
     Attributes:
         swarm: The label, whose lines have at most 26 characters.
-        diloco: DiLoCo's speed-up, including the time that it waits for the network.
         limit: The total speed of the swarm's machines.
     """
 
     swarm: str
     peerloom: float | None
-    diloco: float | None
     streaming_diloco: float | None
-    diloco_without_waiting: float | None
     limit: float
 
 
@@ -92,13 +84,13 @@ def legend(colors: Mapping[str, str], y: float = 73) -> Iterator[str]:
 
 def group(swarm: Speedups, top: float, scale: float) -> Iterator[str]:
     """Yield a swarm's label, its limit and its bars. `scale` is in pixels per machine."""
-    middle = top + 2 * BAR_HEIGHT
+    middle = top + BAR_HEIGHT
     label = swarm.swarm.splitlines()
     for number, line in enumerate(label):
         y = middle + 17 * (number - (len(label) - 1) / 2)
         yield text(BARS_LEFT - 12, y, line, style='font-size="14" text-anchor="end"')
-    values = (swarm.peerloom, swarm.diloco, swarm.streaming_diloco, swarm.diloco_without_waiting)
-    yield rectangle(BARS_LEFT, top - 2, scale * swarm.limit, 4 * BAR_HEIGHT + 4, LIMIT_COLOR)
+    values = (swarm.peerloom, swarm.streaming_diloco)
+    yield rectangle(BARS_LEFT, top - 2, scale * swarm.limit, 2 * BAR_HEIGHT + 4, LIMIT_COLOR)
     # The limit's label keeps clear of those of the bars.
     limit_x = BARS_LEFT + max(scale * swarm.limit + 6, scale * max(each or 0.0 for each in values) + 42)
     yield text(limit_x, middle, f"limit {round(swarm.limit, 1):g}", FAINT_INK)

@@ -166,8 +166,8 @@ def projection(comparison: Result) -> str:
     return markdown(columns, rows)
 
 
-def speedups(comparison: Result, *repeats: Result) -> str:
-    """Return one row for each swarm of speedup.toml. `repeats` have further seeds of some of its runs."""
+def speedups(comparison: Result) -> str:
+    """Return one row for each swarm of speedup.toml."""
     columns = {
         "swarm": ("swarm", ""),
         "sweeps": ("sweeps", ",.0f"),
@@ -175,51 +175,42 @@ def speedups(comparison: Result, *repeats: Result) -> str:
         "**peerloom**": ("peerloom", ".1f"),
         "forecast": ("forecast", ".1f"),
         "its error": ("error", "+.0%"),
-        **{name: (name, ".1f") for name in ("DiLoCo", "Streaming DiLoCo", "DiLoCo without waiting", "data-parallel")},
+        "Streaming DiLoCo": ("Streaming DiLoCo", ".1f"),
         "limit": ("max_speedup", ".1f"),
     }
-    rows = _swarm_rows(_merge_seeds(comparison, repeats))
+    rows = _swarm_rows(comparison)
     return markdown(
         columns, [row | {"error": row["peerloom"] and row["forecast"] / row["peerloom"] - 1} for row in rows]
     )
 
 
-def speedup_chart(comparison: Result, *repeats: Result) -> Chart:
+def speedup_chart(comparison: Result) -> Chart:
     """Return the rows of `speedups` as bars."""
-    rows = _swarm_rows(_merge_seeds(comparison, repeats))
+    rows = _swarm_rows(comparison)
     swarms = [
-        Speedups(
-            textwrap.fill(row["swarm"], 18),
-            row["peerloom"],
-            row.get("DiLoCo"),
-            row.get("Streaming DiLoCo"),
-            row.get("DiLoCo without waiting"),
-            row["max_speedup"],
-        )
+        Speedups(textwrap.fill(row["swarm"], 18), row["peerloom"], row.get("Streaming DiLoCo"), row["max_speedup"])
         for row in rows
     ]
     title = "How many machines a swarm is worth"
     subtitle = (
         f"Simulated with {rows[0]['model_bytes'] / 4000:.0f} thousand parameters; all methods get the same connections"
     )
-    return Chart(speedup_bars(title, subtitle, swarms), f"{title}, with peerloom and with DiLoCo")
+    return Chart(speedup_bars(title, subtitle, swarms), f"{title}, with peerloom and with Streaming DiLoCo")
 
 
-def _merge_seeds(comparison: Result, repeats: Sequence[Result]) -> Result:
-    """Return a comparison whose losses and sweeps include those of the runs with the same label in `repeats`."""
-    runs = []
-    for run in comparison["runs"]:
-        same = [run, *(each for repeat in repeats for each in repeat["runs"] if each["label"] == run["label"])]
-        losses = [loss for each in same for loss in each["losses"]]
-        sweeps = fmean([each["sweeps"] for each in same], [len(each["losses"]) for each in same])
-        runs.append(run | {"losses": losses, "heldout_average": fmean(losses), "sweeps": sweeps})
-    return {"runs": runs}
+def settings(reference: Result, comparison: Result) -> str:
+    """Return the speed-ups of the settings in rival.toml, over the single machine of speedup.toml."""
+    swarms = defaultdict[str, list[float]](list)
+    for row in _runs_with_speedups(comparison, _baselines(reference)):
+        swarms[row["label"].partition(", ")[0]].append(row["speedup"])
+    columns = {"swarm": ("swarm", ""), "speed-up by setting": ("speedups", ".1f")}
+    return markdown(columns, [{"swarm": swarm, "speedups": each} for swarm, each in swarms.items()])
 
 
 def _swarm_rows(comparison: Result) -> list[dict[str, Any]]:
     """Return peerloom's runs, with each method's speed-up under its name. Runs are labeled "SWARM, METHOD"."""
     swarms: dict[str, dict[str, Any]] = defaultdict(dict)
-    for row in _runs_with_speedups(comparison):
+    for row in _runs_with_speedups(comparison, _baselines(comparison)):
         swarm, _, method = row["label"].partition(", ")
         swarms[swarm][method] = row["speedup"]
         if method == "peerloom":
@@ -227,12 +218,11 @@ def _swarm_rows(comparison: Result) -> list[dict[str, Any]]:
     return sorted((each for each in swarms.values() if "swarm" in each), key=lambda row: (row["peers"], row["swarm"]))
 
 
-def _runs_with_speedups(comparison: Result) -> list[dict[str, Any]]:
-    """Return the runs with their speed-ups over those that are labeled "alone", which are left out.
+def _runs_with_speedups(comparison: Result, baselines: Sequence[tuple[float, float]]) -> list[dict[str, Any]]:
+    """Return the runs with their speed-ups over the result of `_baselines`. Those labeled "alone" are left out.
 
     A run whose loss is below that of every baseline gets the speed-up of the best one, which is a lower bound.
     """
-    baselines = _baselines(comparison)
     lowest = min(loss for _, loss in baselines)
     return [
         row | {"speedup": interpolate_speedup(row["seconds_simulated"], max(row["heldout_average"], lowest), baselines)}
@@ -356,6 +346,12 @@ def codec(report: Result) -> str:
     return paragraphs(markdown(columns, yields), markdown(columns, costs), remarks(report))
 
 
+def waits(report: Result) -> str:
+    """Return the table of commands.py, without the comparison of `--baseline`."""
+    columns = {name: column for name, column in report["columns"].items() if column[0] != "ratio"}
+    return table({**report, "columns": columns})
+
+
 def auxiliary(report: Result) -> str:
     """Return the table of auxiliary.py, without the comparison of `--baseline`."""
     columns = {name: column for name, column in report["columns"].items() if column[0] not in ("version", "ratio")}
@@ -372,11 +368,12 @@ def allowance(*reports: Result) -> str:
     return markdown(columns, rows)
 
 
-def refusals(report: Result) -> str:
+def refusals(*reports: Result) -> str:
     """Return one row for all swarms of refusals.py that have the same size."""
     sizes: dict[int, list[Row]] = defaultdict(list)
-    for row in report["rows"]:
-        sizes[row["peers"]].append(row)
+    for report in reports:
+        for row in report["rows"]:
+            sizes[row["peers"]].append(row)
     columns = {
         "peers": ("peers", "d"),
         "exchanges": ("exchanges", ",d"),
@@ -389,7 +386,7 @@ def refusals(report: Result) -> str:
         | {key: sum(row[key] for row in swarms) for key in ("exchanges", "accused", "replacements")}
         for peers, swarms in sizes.items()
     ]
-    return table({**report, "columns": columns, "rows": rows})
+    return table({**reports[0], "columns": columns, "rows": rows})
 
 
 def attacks(report: Result) -> str:
@@ -444,6 +441,7 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "lordo": lordo,
     "projection": projection,
     "speedups": speedups,
+    "settings": settings,
     "ablations": ablations,
     "speedup_chart": speedup_chart,
     "race": race,
@@ -453,6 +451,7 @@ FIGURES: dict[str, Callable[..., str | Chart]] = {
     "nodes": nodes,
     "weeks": weeks,
     "codec": codec,
+    "waits": waits,
     "auxiliary": auxiliary,
     "allowance": allowance,
     "refusals": refusals,
