@@ -1,20 +1,22 @@
-"""Decides which of the offered slices a peer has time and bandwidth for, so that no partner crowds out the others."""
+"""Decides whose offers a peer accepts, and which slices it has time and bandwidth for without crowding out others."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
 
+from peer.averaging.gate import HARMFUL, Gate
 from peer.averaging.negotiation import choose_slices
 from peer.averaging.open_exchanges import BUSY, OpenExchanges
-from peer.averaging.outcomes import ExchangeStats
+from peer.averaging.outcomes import TRANSIENT, ExchangeStats
 from peer.averaging.pacing import Pacer
 from peer.averaging.partners import LONGEST_REST_S, PartnerTable
 from peer.errors import Refusal
 from peer.membership.member_list import MemberList
-from peer.net.wire.peer_pb2 import Offer
+from peer.net.wire.peer_pb2 import Answer, Offer
 from peer.progress.stage import Stage
 from peer.replica.replica import Replica
+from peer.system import runtime
 
 MAX_TURNS = 4
 """Number of exchanges with other peers after which it is a partner's turn again.
@@ -33,13 +35,14 @@ NO_BUDGET = Refusal("budget", "no bandwidth to spare; retry later")
 
 
 class Admission:
-    """Answers the valid offers that a peer receives."""
+    """Decides on the offers that a peer receives through one connection."""
 
     def __init__(
         self,
         members: MemberList,
         replica: Replica,
         table: PartnerTable,
+        gate: Gate,
         stats: ExchangeStats,
         exchanges: OpenExchanges,
         pacer: Pacer,
@@ -47,6 +50,7 @@ class Admission:
         self._members = members
         self._replica = replica
         self._table = table
+        self._gate = gate
         self._stats = stats
         self._exchanges = exchanges
         self._pacer = pacer
@@ -59,6 +63,24 @@ class Admission:
 
     def observe(self) -> None:
         """Draw conclusions from the recent offers. Only an auxiliary peer has any to draw."""
+
+    def check_initiator(self, partner: str) -> Refusal | None:
+        """Return the reason why this peer accepts no offer from a partner, if there is one."""
+        if self._replica.stage is Stage.FINAL:
+            return Refusal("finished", "the run has finished, so this peer no longer accepts exchanges")
+        if partner == self._members.peer_id:
+            return Refusal("self", "the offer uses this peer's own id; give each daemon a separate home folder")
+        if self._table.is_banned(partner, runtime.monotonic()):
+            return Refusal("banned", "temporarily banned after too many refused deltas; try another peer")
+        return HARMFUL if self._gate.is_harmful(partner) else None
+
+    def decline(self, partner: str, offer: Offer, refusal: Refusal) -> Answer:
+        """Count a refusal, and return the answer that tells the initiator of it."""
+        if refusal.reason not in (*TRANSIENT, "banned"):  # The initiator counts those.
+            self._stats.declined(partner, refusal)
+        wait_ms = int(1000 * self.retry_after_s(partner, offer, refusal))
+        round = self._replica.summary.round
+        return Answer(reason=refusal.reason, detail=refusal.detail, round=round, retry_after_ms=wait_ms)
 
     def choose_slices(self, partner: str, offer: Offer) -> Sequence[int] | Refusal:
         """Return the slices to accept, or the reason for declining all of them."""

@@ -24,6 +24,7 @@ from cachetools import FIFOCache
 from peer.averaging.admission import NO_BUDGET, Admission
 from peer.averaging.codec import ONE_BIT_RATIO
 from peer.averaging.exchange import Exchange
+from peer.averaging.gate import Gate
 from peer.averaging.negotiation import check_offer
 from peer.averaging.observer import SwarmObserver
 from peer.averaging.open_exchanges import BUSY, OpenExchanges
@@ -291,12 +292,13 @@ class AuxiliaryAdmission(Admission):
         members: MemberList,
         replica: Replica,
         table: PartnerTable,
+        gate: Gate,
         stats: ExchangeStats,
         exchanges: OpenExchanges,
         pacer: Pacer,
         observer: SwarmObserver,
     ) -> None:
-        super().__init__(members, replica, table, stats, exchanges, pacer)
+        super().__init__(members, replica, table, gate, stats, exchanges, pacer)
         self._observer = observer
         self._reports = FIFOCache[str, _Received](MAX_REPORTS)
         self._served = 1.0

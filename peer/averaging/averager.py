@@ -113,10 +113,10 @@ class Averager:
         exchanges = self._open = OpenExchanges(members, replica, deltas, model.count, policy.max_open, generator)
         matchmaker = self.matchmaker = Matchmaker(members, replica, table, gate, exchanges, generator)
         observer = self._observer = SwarmObserver(members, replica, gate, stats, account.pacers, block_advice)
-        local_admission = Admission(members, replica, table, stats, exchanges, account.pacers.local)
-        admission = Admission(members, replica, table, stats, exchanges, self.pacer)
+        local_admission = Admission(members, replica, table, gate, stats, exchanges, account.pacers.local)
+        admission = Admission(members, replica, table, gate, stats, exchanges, self.pacer)
         if replica.is_auxiliary:
-            admission = AuxiliaryAdmission(members, replica, table, stats, exchanges, self.pacer, observer)
+            admission = AuxiliaryAdmission(members, replica, table, gate, stats, exchanges, self.pacer, observer)
 
         self._settlement = Settlement(members, replica, account, gate_inputs, deltas, stats, matchmaker, observer)
         runner = self._runner = ExchangeRunner(
@@ -125,19 +125,7 @@ class Averager:
         mixing = MixingMeter(members, replica)
         self.initiator = Initiator(members, replica, exchanges, account, runner, matchmaker, mixing, observer)
         self.responder = Responder(
-            members,
-            replica,
-            policy,
-            exchanges,
-            account,
-            runner,
-            admission,
-            local_admission,
-            table,
-            gate,
-            stats,
-            mixing,
-            observer,
+            members, replica, policy, exchanges, account, runner, admission, local_admission, mixing, observer
         )
         self._reported_bytes = 0
 

@@ -11,26 +11,18 @@ from peer.averaging.admission import Admission
 from peer.averaging.bandwidth_account import BandwidthAccount
 from peer.averaging.exchange import Exchange
 from peer.averaging.exchange_runner import ExchangeRunner
-from peer.averaging.gate import HARMFUL, Gate
 from peer.averaging.mixing_meter import MixingMeter
-from peer.averaging.negotiation import (
-    check_offer,
-    choose_slices,
-    should_swap,
-)
+from peer.averaging.negotiation import check_offer, choose_slices, should_swap
 from peer.averaging.observer import SwarmObserver
 from peer.averaging.open_exchanges import OpenExchanges
-from peer.averaging.outcomes import ANSWER_S, TRANSIENT, ExchangeStats, outcome_message
-from peer.averaging.partners import PartnerTable
+from peer.averaging.outcomes import ANSWER_S, outcome_message
 from peer.averaging.policy import Policy
 from peer.errors import Refusal, Unreachable
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream
 from peer.net.records.summary import StateSummary
 from peer.net.wire.peer_pb2 import Answer, Inquiry, Message, Offer
-from peer.progress.stage import Stage
 from peer.replica.replica import Replica
-from peer.system import runtime
 
 MAX_OUTCOMES = 2048
 """Number of recent exchanges for which a responder remembers whether it applied the delta."""
@@ -54,9 +46,6 @@ class Responder:
     runner: ExchangeRunner
     admission: Admission
     local_admission: Admission
-    table: PartnerTable
-    gate: Gate
-    stats: ExchangeStats
     mixing: MixingMeter
     observer: SwarmObserver
     _outcomes: FIFOCache[bytes, bool] = field(default_factory=lambda: FIFOCache(MAX_OUTCOMES))
@@ -94,13 +83,9 @@ class Responder:
         admission = self.local_admission if is_local else self.admission
         admission.record_offer(partner, offer)
         own = self.replica.summary
-        slices = self._check_initiator(partner, offer, own) or admission.choose_slices(partner, offer)
+        slices = self._check_offer(admission, partner, offer) or admission.choose_slices(partner, offer)
         if isinstance(slices, Refusal):
-            # Transient refusals and bans are counted by the initiator.
-            if slices.reason not in (*TRANSIENT, "banned"):
-                self.stats.declined(partner, slices)
-            wait_ms = int(1000 * admission.retry_after_s(partner, offer, slices))
-            return Answer(reason=slices.reason, detail=slices.detail, round=own.round, retry_after_ms=wait_ms), None
+            return admission.decline(partner, offer, slices), None
         other = StateSummary.from_wire(offer.summary)
         exchange = Exchange("responder", partner, offer.exchange_id, self.policy, is_local=is_local)
         exchange.partner_round = other.round
@@ -126,20 +111,13 @@ class Responder:
         answer.retry_after_ms = int(1000 * admission.retry_after_s(partner, offer, None))
         return answer, exchange
 
-    def _check_initiator(self, partner: str, offer: Offer, own: StateSummary) -> Refusal | None:
-        """Return the reason why this peer cannot exchange with the initiator at all, if there is one."""
+    def _check_offer(self, admission: Admission, partner: str, offer: Offer) -> Refusal | None:
+        """Return the reason why this peer cannot accept any slice of an offer, if there is one."""
         if self.runner.is_leaving:
             return Refusal("stopping", "this peer is leaving the swarm; try another peer")
-        if self.replica.stage is Stage.FINAL:
-            return Refusal("finished", "the run has finished, so this peer no longer accepts exchanges")
-        if partner == self.members.peer_id:
-            return Refusal("self", "the offer uses this peer's own id; give each daemon a separate home folder")
-        if self.table.is_banned(partner, runtime.monotonic()):
-            return Refusal("banned", "temporarily banned after too many refused deltas; try another peer")
-        if self.gate.is_harmful(partner):
-            return HARMFUL
+        if refusal := admission.check_initiator(partner):
+            return refusal
         if offer.exchange_id in self._outcomes or any(each.exchange_id == offer.exchange_id for each in self.exchanges):
             return Refusal("replayed", "this exchange id has already been used; generate a new one")
-        return check_offer(
-            offer, self.replica.run.run_id, own, self.replica.run.exchange.max_lag, self.runner.model.count
-        )
+        run = self.replica.run
+        return check_offer(offer, run.run_id, self.replica.summary, run.exchange.max_lag, self.runner.model.count)
