@@ -141,6 +141,7 @@ class PartnerTable:
         self.exchanges = 0
         self._capacity = capacity
         self._rows: dict[str, Partner] = {}
+        self._stranger = Partner()
         self._now_s = 0.0
         self._last_new_partner = 0
 
@@ -157,7 +158,7 @@ class PartnerTable:
 
     def get(self, peer_id: str) -> Partner:
         """Return a partner's row for reading, or that of a stranger."""
-        return self._rows.get(peer_id) or Partner()
+        return self._rows.get(peer_id, self._stranger)
 
     def touch(self, peer_id: str) -> Partner:
         """Record a contact with a partner, and return its row for writing."""

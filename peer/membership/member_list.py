@@ -185,7 +185,7 @@ class MemberList:
     def auxiliaries(self) -> list[Member]:
         """The other auxiliary peers that are live."""
         ids = self.auxiliary_ids
-        return [member for member in self.live if member.peer_id in ids] if ids else []
+        return [each for each in self.admitted if each.peer_id in ids and each.version.is_compatible] if ids else []
 
     def is_auxiliary(self, peer_id: str) -> bool:
         """Return whether the organizer has appointed a peer as an auxiliary peer. Such a peer is not in the quorum."""

@@ -49,6 +49,7 @@ class PeerSample:
         self._own_id = own_id
         self._random = random
         self._known: dict[str, tuple[Member, str]] = {}
+        self._listed: list[Member] = []  # the records that are not tombstones, sorted by peer id
 
     def add(self, records: Iterable[Member], now_s: float, partner: str = "") -> None:
         """Add the records that are new and have not expired.
@@ -68,10 +69,11 @@ class PeerSample:
             self._drop_some(sample, from_partner, MAX_PER_PARTNER)
         self._drop_some(sample, list(sample), CAPACITY)
         self._known = sample
+        self._listed = [record for _, (record, _) in sorted(sample.items()) if record.addresses]
 
     def live(self, now_s: float) -> list[Member]:
         """Return the records of live peers, sorted by peer id."""
-        return [known for _, (known, _) in sorted(self._known.items()) if known.addresses and known.expires_s > now_s]
+        return [record for record in self._listed if record.expires_s > now_s]
 
     def records(self, now_s: float) -> list[Member]:
         """Return the unexpired records, including the tombstones of peers that have left."""
