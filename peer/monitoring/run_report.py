@@ -16,7 +16,7 @@ from peer.membership.final_model import find_finishers, find_standing
 from peer.membership.member_list import MemberList
 from peer.net.addresses import parse_multiaddr
 from peer.net.base import find_reachable
-from peer.net.records.alarms import decode_alarms
+from peer.net.records.alarm_mask import decode_alarms
 from peer.net.records.liveness import LIFE_S, is_fresh
 from peer.net.records.member import Member
 from peer.net.records.summary import StateSummary

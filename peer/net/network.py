@@ -52,11 +52,11 @@ from peer.net.limits import LoadMonitor, RateLimits
 from peer.net.link_monitor import CHECK_S, LinkMonitor
 from peer.net.local_network import is_on_lan
 from peer.net.nat_traversal import NatTraversal
+from peer.net.paced_stream import Uplink
 from peer.net.ports import load_port, save_port
 from peer.net.reachability import ReachabilityMonitor
 from peer.net.relay import RelayServer
 from peer.net.tickets import has_ticket, make_ticket
-from peer.net.uplink import Uplink
 from peer.system.files import write_atomically
 from peer.system.tasks import start_service
 

@@ -29,7 +29,7 @@ from peer.events import Pause, Resume, Stop, TaskInfo
 from peer.membership.member_list import MemberList
 from peer.membership.shards import choose_shard, resolve_conflict
 from peer.net.base import describe_isolation
-from peer.net.records.alarms import encode_alarms
+from peer.net.records.alarm_mask import encode_alarms
 from peer.net.records.member import Claims
 from peer.net.version_skew import describe_needed_release
 from peer.node.access import OwnAccess

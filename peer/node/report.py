@@ -18,7 +18,7 @@ from peer.errors import ProtocolError, Unreachable, refusal_from_peer
 from peer.membership.member_list import MemberList
 from peer.membership.work_counter import MAX_ENTRIES
 from peer.net.base import IncomingStream, refuse
-from peer.net.records.alarms import encode_alarms
+from peer.net.records.alarm_mask import encode_alarms
 from peer.net.records.member import Member
 from peer.net.version import PROTOCOL
 from peer.net.wire.peer_pb2 import Message, Report, ReportRequest
@@ -63,7 +63,7 @@ class PeerReport:
 
     Attributes:
         work: The work of each member in this peer's model, keyed by peer id.
-        alarms: See `peer.net.records.alarms`. A peer that is inactive has no record to show them in.
+        alarms: See `peer.net.records.alarm_mask`. A peer that is inactive has no record to show them in.
         inactive: The reason for which the peer does not take part, such as "quota", or an empty string.
         machine: None unless this is an auxiliary peer.
     """

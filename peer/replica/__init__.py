@@ -2,5 +2,6 @@
 
 Start with `replica`. `outer_rule` chooses the outer gain and the step size from the speeds in `swarm_estimate`, and
 `outer_step` applies them. `inner_state` saves and restores the optimizer. `step_queue` and `weights_lock` let other
-threads reach the weights. This package opens no connection.
+threads reach the weights. `loss_monitor` raises the alarms about the loss. `auxiliary` is the copy on an auxiliary
+peer, and sets its weight. This package opens no connection.
 """

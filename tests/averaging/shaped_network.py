@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from dataclasses import dataclass
 
-from peer.net import uplink as pacing
+from peer.net import paced_stream as pacing
 from peer.net.base import Serve, Stream
 from peer.net.ledbat import HEADER_RATIO, Bandwidth
 from peer.net.limits import RateLimits

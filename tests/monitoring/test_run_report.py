@@ -16,7 +16,7 @@ from peer.monitoring.run_report import MAX_IDLE_S, Evidence, RunReport, build_re
 from peer.monitoring.run_screen import MAX_MEMBERS, describe_run, format_screen
 from peer.net.base import IncomingStream
 from peer.net.memory_network import MemoryNetwork
-from peer.net.records.alarms import KINDS, decode_alarms, encode_alarms
+from peer.net.records.alarm_mask import KINDS, decode_alarms, encode_alarms
 from peer.net.records.liveness import LIFE_S
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary

@@ -102,7 +102,7 @@ def run_id() -> str:
 
 
 def fragment(number: int, size_bytes: int = 1) -> Message:
-    """Return a part of a file. Frames would be paced, which test_uplink.py covers."""
+    """Return a part of a file. Frames would be paced, which test_paced_stream.py covers."""
     return Message(fragment=Fragment(payload=number.to_bytes(4) * (size_bytes // 4 + 1)))
 
 

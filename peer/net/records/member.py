@@ -21,7 +21,7 @@ class Claims:
         step_work: Mean work of the recent inner steps, in `Run.unit`. It is known from the first step on.
         sweep_s: Measured time in which the peer exchanges the whole model once, in seconds.
         is_overloaded: In the record of a relay, whether it slows down the peers that depend on it.
-        alarms: The alarms that are on. See `peer.net.records.alarms`.
+        alarms: The alarms that are on. See `peer.net.records.alarm_mask`.
         has_own_data: Whether the peer trains on other data than the run's corpus.
     """
 

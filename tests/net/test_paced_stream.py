@@ -13,7 +13,7 @@ from peer.errors import ProtocolError, Unreachable
 from peer.net.base import Stream
 from peer.net.ledbat import MIN_BITS_PER_S
 from peer.net.memory_network import Connection, MemoryHub, MemoryNetwork
-from peer.net.uplink import Uplink
+from peer.net.paced_stream import Uplink
 from peer.net.wire.peer_pb2 import Echo, Fragment, Frame, Message, StateHeader
 from peer.system import runtime
 from peer.system.tasks import background
