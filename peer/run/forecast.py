@@ -4,11 +4,12 @@ The *speed-up* is the time that the swarm's fastest machine would need on its ow
 divided by the duration of the run. It depends on the peers' speeds v, relative to the fastest, and on the number of
 *sweeps* that each peer completes during the run, where a sweep is one exchange of the whole model:
 
-    speed-up = Σ v / (1 + c (W − 1)^¾ / √S)        W = Σ √v,  S = sweeps² / (sweeps + 16)
+    speed-up = Σ v / (1 + c (W − 1)^¾ u^¼ / √S)        W = Σ √v,  u = W / Σ v,  S = sweeps² / (sweeps + 16)
 
-To use all of its work, a swarm has to take steps that grow with the power ¾ of its size (`peer.replica.outer_rule`).
-Between exchanges, the peers drift apart like a random walk, so the steps that it can afford grow with √sweeps. The
-ratio of the two is what the swarm loses. S discounts the sweeps that work needs to reach all peers in the first place.
+To use all of its work, a swarm has to take steps that grow with W^¾ u^¼ (`peer.replica.outer_rule`), where u is 1 for
+equal peers. Between exchanges, the peers drift apart like a random walk, so the steps that it can afford grow with
+√sweeps. The ratio of the two is what the swarm loses. S discounts the sweeps that work needs to reach all peers in the
+first place.
 
 The constants are fitted to runs of small models. See "The forecast" in docs/results.md for the errors.
 """
@@ -19,7 +20,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import astuple, dataclass, replace
 
-MIXING_COST = 4.25
+MIXING_COST = 3.8
 """The factor c."""
 
 SPREADING_SWEEPS = 16.0
@@ -148,7 +149,7 @@ def run_seconds(machines: Sequence[Machine], max_s: float, max_work: float = mat
 def estimate_speedup(machines: Sequence[Machine], run_s: float) -> float:
     """Return the estimated speed-up, which is below 1 if the peers exchange too rarely to help each other."""
     fastest = max(each.speed for each in machines)
-    cost = _mixing_cost(total_weight(machines) - 1)
+    cost = _mixing_cost(machines, total_weight(machines) - 1)
 
     def efficiency(machine: Machine) -> float:
         sweeps = run_s / (machine.sweep_s + DELAY_STEPS * machine.step_s)
@@ -159,17 +160,23 @@ def estimate_speedup(machines: Sequence[Machine], run_s: float) -> float:
 
 def useful_sweep_s(machines: Sequence[Machine], run_s: float) -> float:
     """Return the duration of a sweep at which a peer loses only `TOLERATED_LOSS` of its work to slow mixing."""
-    return run_s / (_mixing_cost(max(1.0, total_weight(machines) - 1)) / TOLERATED_LOSS) ** 2
-
-
-def _mixing_cost(others_weight: float) -> float:
-    return MIXING_COST * math.pow(others_weight, 0.75)
+    return run_s / (_mixing_cost(machines, max(1.0, total_weight(machines) - 1)) / TOLERATED_LOSS) ** 2
 
 
 def total_weight(machines: Sequence[Machine]) -> float:
-    """Return W in units of the fastest machine that is online. Slower ones stand in while a faster one is away."""
+    """Return W in units of the fastest machine that is online."""
+    return max(1.0, sum(each.count * math.sqrt(each.speed) for each in machines) / _unit_weight(machines))
+
+
+def _mixing_cost(machines: Sequence[Machine], others_weight: float) -> float:
+    total_speed = max(1.0, sum(each.count * each.speed for each in machines) / _unit_weight(machines) ** 2)
+    return MIXING_COST * math.pow(others_weight, 0.75) * math.pow(total_weight(machines) / total_speed, 0.25)
+
+
+def _unit_weight(machines: Sequence[Machine]) -> float:
+    """Return √speed of the fastest machine that is online. Slower ones stand in while a faster one is away."""
     unit, missing = 0.0, 1.0
     for machine in sorted(machines, key=lambda each: -each.speed):
         unit += min(missing, machine.count) * math.sqrt(machine.speed)
         missing = max(0.0, missing - machine.count)
-    return max(1.0, sum(each.count * math.sqrt(each.speed) for each in machines) / unit)
+    return unit

@@ -71,7 +71,7 @@ def test_each_alternative_is_the_forecast_of_the_changed_swarm(limits: tuple[int
 
 
 def test_a_run_that_is_too_short_for_its_swarm_is_advised_against() -> None:
-    advice = " ".join(plan_run(Manifest.preset("gpt-10m"), ["20xrtx4090@6Mbit"]).advice)
+    advice = " ".join(plan_run(Manifest.preset("gpt-10m"), ["20xrtx4090@5Mbit"]).advice)
     assert "better alone" in advice and "--duration" in advice and "half the size" not in advice
 
 
@@ -136,8 +136,6 @@ def test_the_forecast_is_within_a_fifth_of_the_recorded_swarms(name: str) -> Non
     swarms = [row for row in recorded if row["algorithm"] == "peerloom"]
     forecasts = [runner.forecast(experiments[row["label"]], row["seconds_simulated"]) for row in swarms]
     errors = {row["label"]: each / row["speedup"] - 1 for row, each in zip(swarms, forecasts, strict=True)}
-    if name == "speedup":  # The formula underrates equal swarms, and docs/results.md reports this miss.
-        assert errors.pop("8 equal peers, peerloom") == pytest.approx(-0.21, abs=0.01)
     assert errors and max(map(abs, errors.values())) <= 0.2
 
 
