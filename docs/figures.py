@@ -23,6 +23,8 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from docs.charts import Curve, Speedups, loss_curves, speedup_bars
+from peer.simulation import runner
+from peer.simulation.config import Grid
 from peer.simulation.results import interpolate_speedup
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -166,7 +168,13 @@ def projection(comparison: Result) -> str:
     return markdown(columns, rows)
 
 
-def speedups(comparison: Result) -> str:
+def _current_forecast(row: Row) -> float | None:
+    """Return what today's formula forecasts for a recorded run of speedup.toml."""
+    experiments = {each.label: each for each in Grid.load(ROOT / "benchmarks" / "speedup.toml").experiments}
+    return runner.forecast(experiments[row["label"]], row["seconds_simulated"])
+
+
+def speedups(comparison: Result, forecast: Callable[[Row], float | None] = _current_forecast) -> str:
     """Return one row for each swarm of speedup.toml."""
     columns = {
         "swarm": ("swarm", ""),
@@ -178,7 +186,7 @@ def speedups(comparison: Result) -> str:
         "Streaming DiLoCo": ("Streaming DiLoCo", ".1f"),
         "limit": ("max_speedup", ".1f"),
     }
-    rows = _swarm_rows(comparison)
+    rows = [row | {"forecast": forecast(row)} for row in _swarm_rows(comparison)]
     return markdown(
         columns, [row | {"error": row["peerloom"] and row["forecast"] / row["peerloom"] - 1} for row in rows]
     )

@@ -92,10 +92,11 @@ def test_a_swarm_is_compared_with_the_time_that_one_machine_needs() -> None:
         ("8, peerloom", 10, 1.8),
         ("8, Streaming DiLoCo", 20, 1.65),
     ]
-    common = {"peers": 8, "sweeps": 500, "forecast": 3.0, "max_speedup": 8, "model_bytes": 140_000}
+    common = {"peers": 8, "sweeps": 500, "forecast": 9.0, "max_speedup": 8, "model_bytes": 140_000}
     keys = ("label", "seconds_simulated", "heldout_average")
     comparison = {"runs": [common | dict(zip(keys, each, strict=True), losses=[each[2]]) for each in runs]}
-    assert figures.speedups(comparison).splitlines()[2:] == ["| 8 | 500 | 1.800 | 4.0 | 3.0 | -25% | 5.7 | 8.0 |"]
+    table = figures.speedups(comparison, forecast=lambda row: 3.0)
+    assert table.splitlines()[2:] == ["| 8 | 500 | 1.800 | 4.0 | 3.0 | -25% | 5.7 | 8.0 |"]
     assert all(f">{each}<" in figures.speedup_chart(comparison).svg for each in ("4.0", "5.7", "limit 8"))
     tried = {"runs": [dict(zip(keys, each, strict=True)) for each in [("8, a", 10, 1.9), ("8, b", 10, 1.5)]]}
     assert figures.settings(comparison, tried).splitlines()[2:] == ["| 8 | 2.0, 16.0 |"]
