@@ -8,17 +8,17 @@
 # make lock      regenerate the hashed requirements of the container image
 # make clean     remove .venv and all build output
 #
-# PYTHON=python3.12 selects the interpreter (3.11 to 3.14); ARGS="--peers 2" is passed to `peer swarm`.
+# PYTHON=/path/to/python3.15 selects the interpreter; ARGS="--peers 2" is passed to `peer swarm`.
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .DELETE_ON_ERROR:
 
-# The versions in constraints.txt have wheels for these Pythons. Debian installs the module ensurepip separately.
-FITS = -c 'import ensurepip, sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))'
+# The versions in constraints.txt have wheels for this Python. Debian installs the module ensurepip separately.
+FITS = -c 'import ensurepip, sys; sys.exit(sys.version_info[:2] != (3, 15))'
 IDENTIFY = -c 'import sys; print(sys.base_prefix, sys.version_info[:2])'
-PYTHON ?= $(shell for p in .venv/bin/python python3 python3.11 python3.12 python3.13 python3.14 \
-	"$$(uv python find --no-project '>=3.11,<3.15' 2>/dev/null)"; do "$$p" $(FITS) 2>/dev/null && echo "$$p" && break; done)
+PYTHON ?= $(shell for p in .venv/bin/python python3 python3.15 "$$(uv python find --no-project 3.15 2>/dev/null)"; \
+	do "$$p" $(FITS) 2>/dev/null && echo "$$p" && break; done)
 VENV := .venv
 BIN := $(VENV)/bin
 ARGS ?=
@@ -27,7 +27,7 @@ ARGS ?=
 PYTEST := $(BIN)/pytest --no-loadscope-reorder -rfEs $(if $(EXPECTED_SKIPS),--expected-skips='$(EXPECTED_SKIPS)')
 
 # The oldest protoc that pyproject.toml supports. Newer runtimes accept its output, but not vice versa.
-PROTOC := grpcio-tools==1.70.0 setuptools<81
+PROTOC := grpcio-tools==1.86.1
 
 .PHONY: swarm install test test-all test-release lint site docs wire lock clean
 .PHONY: test-fast test-slow test-daemons test-portable test-all-virtual test-all-realtime test-all-serial
@@ -96,7 +96,7 @@ docs: $(VENV)/installed-dev
 	$(BIN)/python docs/cli.py > docs/cli.md
 
 # requirements.txt is resolved for macOS, where torch has no CUDA dependencies. The hashes cover all platforms.
-LOCKED := uv pip compile -q -c constraints.txt --generate-hashes --python-version 3.11 --no-annotate --no-header
+LOCKED := uv pip compile -q -c constraints.txt --generate-hashes --python-version 3.15 --no-annotate --no-header
 
 lock:
 	$(PYTHON) -m venv --clear build/lock
@@ -129,10 +129,10 @@ STALE := $(shell [ -d $(VENV) ] && [ "$$($(BIN)/python $(IDENTIFY) 2>&1)" != "$$
 
 $(VENV)/installed $(VENV)/installed-dev: pyproject.toml constraints.txt $(STALE)
 	@"$(PYTHON)" $(FITS) 2>/dev/null || { printf '%s\n' \
-		"peerloom needs Python 3.11 to 3.14 with its module venv. Do one of the following, and run make again:" \
-		"  on Debian 12, Ubuntu 24.04 or newer:   sudo apt-get install python3-venv" \
-		"  anywhere, with docs.astral.sh/uv:      uv python install 3.11" \
-		"  if you have one that make cannot find: add PYTHON=/path/to/python3.12" >&2; exit 1; }
+		"peerloom needs Python 3.15 with its module venv. Do one of the following, and run make again:" \
+		"  anywhere, with docs.astral.sh/uv:      uv python install 3.15" \
+		"  if apt has installed it without venv:  sudo apt-get install python3.15-venv" \
+		"  if you have one that make cannot find: add PYTHON=/path/to/python3.15" >&2; exit 1; }
 	@[ -z "$(STALE)" ] && $(BIN)/python -m pip --version >/dev/null 2>&1 || \
 		"$$("$(PYTHON)" -c 'import sys; print(sys._base_executable)')" -m venv --clear $(VENV)
 	@echo "installing into $(VENV) (the first installation downloads several gigabytes):"

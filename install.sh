@@ -4,8 +4,7 @@
 set -eu
 
 uv_version=0.14.0
-python_version=3.11
-other_pythons='>=3.11,<3.15'
+python_version=3.15
 
 # A bootstrap node neither trains nor reads data. hivemind requires the first four, but its DHT does not use them.
 not_for_bootstrap='torch numpy scipy grpcio-tools transformers peft tokenizers safetensors huggingface-hub pyarrow
@@ -20,8 +19,8 @@ Usage: sh install.sh [auxiliary | bootstrap] [--torch BUILD] [--python PYTHON]
 
   auxiliary        Install for \`peer auxiliary\`, without CUDA.
   bootstrap        Install for \`peer bootstrap\`, without PyTorch.
-  --torch BUILD    The build of PyTorch: cu130, cu129, cu126, rocm7.2 or cpu.  [default: the one for the GPU]
-  --python PYTHON  The version or the path of a Python from 3.11 to 3.14.  [default: $python_version]
+  --torch BUILD    The build of PyTorch: cu132, rocm10.0 or cpu.  [default: the one for the GPU]
+  --python PYTHON  The path of Python $python_version.  [default: download it]
 
 This script installs the source code that it is part of. To uninstall: rm -r '$folder' '$bin/peer'
 END
@@ -43,8 +42,8 @@ parse_arguments() {
     while [ $# -gt 0 ]; do
         case $1 in
             auxiliary | bootstrap) role=$1 ;;
-            --torch) build=${2:?give the name of a build, such as cu126} && shift ;;
-            --python) python=${2:?give the version or the path of a Python} && shift ;;
+            --torch) build=${2:?give the name of a build, such as cpu} && shift ;;
+            --python) python=${2:?give the path of a Python} && shift ;;
             -h | --help) usage && exit ;;
             *) usage >&2 && exit 2 ;;
         esac
@@ -93,8 +92,8 @@ find_python() {
     python=$python_version
     say "downloading Python $python"
     "$uv" python install -q --no-bin "$python" 2>"$scratch/python.log" && return
-    python=$("$uv" python find --no-project --system "$other_pythons" 2>/dev/null) ||
-        fail "cannot download Python; install Python 3.11 to 3.14, and try again: $(cat "$scratch/python.log")"
+    python=$("$uv" python find --no-project --system "$python_version" 2>/dev/null) ||
+        fail "cannot download Python; install Python $python_version, and try again: $(cat "$scratch/python.log")"
     say "that has failed, so $python is used instead"
 }
 
@@ -116,8 +115,12 @@ install_tool() {
         set -- "$@" --excludes "$scratch/excludes.txt" .
     else
         say "installing with the build '$build' of PyTorch"
-        # PyPI has the build for CUDA 13.0, and for macOS the one for the CPU.
-        [ "$build" = cu130 ] || [ "$(uname -s)" = Darwin ] || set -- "$@" --torch-backend "$build"
+        case "$(uname -s) $build" in
+            'Linux cu132' | Darwin*) ;; # These are the builds on PyPI.
+            # uv has no name for this index. The packages whose pinned versions it lacks come from PyPI.
+            *rocm*) set -- "$@" --index "https://download.pytorch.org/whl/$build" --index-strategy unsafe-first-match ;;
+            *) set -- "$@" --torch-backend "$build" ;;
+        esac
         # With pip, the optional packages that an error message asks for can be added.
         set -- "$@" --with pip
         if [ "$role" = peer ]; then set -- "$@" '.[qlora]'; else set -- "$@" .; fi
@@ -125,7 +128,7 @@ install_tool() {
     # The PATH is dealt with below, so uv need not warn of it.
     (cd "$scratch/source" && PATH=$PATH:$bin "$uv" tool install "$@") ||
         fail "the installation has failed. Check the connection and the free space in '$folder', and try again." \
-            "If only download.pytorch.org is unreachable, --torch cu130 needs just PyPI, and also runs on a CPU"
+            "If only download.pytorch.org is unreachable, --torch cu132 needs just PyPI, and also runs on a CPU"
     "$uv" cache clean -q
 }
 

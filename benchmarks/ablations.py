@@ -4,8 +4,6 @@
 `--keep` reuses finished runs, including those of `peer simulate compare benchmarks/speedup.toml --out FOLDER`.
 """
 
-from __future__ import annotations
-
 import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Mapping

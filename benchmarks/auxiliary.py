@@ -5,8 +5,6 @@ A real `peer auxiliary` process serves one member over loopback. The member has 
 fast as it can, but only pretends to train. The CPU time is that of the whole process, including gRPC and outer steps.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

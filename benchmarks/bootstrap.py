@@ -1,8 +1,6 @@
 #!/usr/bin/env python3
 """Measure the cost of requests and joins for one `peer bootstrap`."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

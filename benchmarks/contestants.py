@@ -1,7 +1,5 @@
 """The methods that race.py compares. Each class is one peer of its method, and lives in a process of its own."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 import math

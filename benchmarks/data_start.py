@@ -5,8 +5,6 @@ Both commands fine-tune a tiny model that has GPT-2's vocabulary and a chat temp
 warm-up, so imports do not hide the growth. `peer join` is measured until its first batch has been read.
 """
 
-from __future__ import annotations
-
 import io
 import itertools
 import json

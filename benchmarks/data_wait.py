@@ -5,8 +5,6 @@ The daemon runs on the virtual clock, and streams the corpus of gpt-125m from a 
 Steps, requests, bytes and tokenization each take a modeled time, so other load on the machine has little effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import random

@@ -1,7 +1,5 @@
 """Invented facts as conversations. A model can learn them only from the friend who has them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@
 The table includes the cases that are not contained. Exits with 1 only if an alarm names a healthy peer.
 """
 
-from __future__ import annotations
-
 import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Iterator

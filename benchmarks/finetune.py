@@ -4,8 +4,6 @@
 Downloads the model. README.md in this folder explains the table.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

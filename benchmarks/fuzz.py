@@ -5,8 +5,6 @@ Mutated messages are passed to every parser that handles network input. Exits wi
 exception or takes too much CPU time, or if memory grows too much.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import sys

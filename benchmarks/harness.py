@@ -1,7 +1,5 @@
 """Benchmark utilities: reports, worker processes, resource usage, and peers on an emulated network."""
 
-from __future__ import annotations
-
 import gc
 import json
 import os
@@ -19,7 +17,7 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
 from multiprocessing import get_context
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 import psutil
@@ -45,7 +43,6 @@ BOOTSTRAP = 0
 STARTUP_TIMEOUT_S = 900.0
 POLL_S = 0.2
 _ADDRESS = re.compile(r"--bootstrap (/\S+)")
-T = TypeVar("T")
 
 
 class BenchmarkError(Exception):
@@ -154,7 +151,7 @@ def describe_machine() -> dict[str, Any]:
 # ------------------------------------------------------------------ paired comparisons
 
 
-def alternate(first: Callable[[], T], second: Callable[[], T], times: int) -> list[tuple[T, T]]:
+def alternate[T](first: Callable[[], T], second: Callable[[], T], times: int) -> list[tuple[T, T]]:
     """Run two variants alternately and return their results in pairs.
 
     The order changes with every pair, so that other load on the machine slows both down equally.
@@ -172,7 +169,7 @@ def alternate(first: Callable[[], T], second: Callable[[], T], times: int) -> li
 # ------------------------------------------------------------------ worker processes
 
 
-def run_in_process(function: Callable[..., T], *args: object) -> T:
+def run_in_process[T](function: Callable[..., T], *args: object) -> T:
     """Call a function in a new process and return its result."""
     with ProcessPoolExecutor(1, get_context("spawn")) as pool:
         return pool.submit(function, *args).result()

@@ -9,8 +9,6 @@ sleeping, as if each peer had its own GPU. Requires Linux and root.
                 with 1 if the two differ by more than ten points.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import shutil
@@ -123,7 +121,7 @@ def measure_thin(experiments: Mapping[str, Experiment], folder: Path) -> Report:
     baselines = [(BASELINES[row["run"]], row["loss"]) for row in alone]
     rows = [row | {"speedup": interpolate_speedup(1, row["loss"], baselines)} for row in (*alone, gossip, served)]
     failures = [] if served["loss"] < gossip["loss"] else ["the auxiliary peer has not lowered the loss"]
-    return Report(describe(experiments["thin, gossip"], gossip["parameters"]), COLUMNS, rows, failures=failures)
+    return Report(describe(experiments["thin, gossip"], int(gossip["parameters"])), COLUMNS, rows, failures=failures)
 
 
 def measure_allowance(experiments: Mapping[str, Experiment], folder: Path) -> Report:

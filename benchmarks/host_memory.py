@@ -4,8 +4,6 @@
 README.md in this folder explains the tables.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -5,8 +5,6 @@ Three simulated peers train, and their states are recorded after each round. Eac
 records with the daemon's encoding, and then trains alone on the same batches. README.md explains the table.
 """
 
-from __future__ import annotations
-
 import sys
 from argparse import ArgumentParser, Namespace
 from copy import deepcopy

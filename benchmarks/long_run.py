@@ -6,8 +6,6 @@ Steps are padded by sleeping, as if each home had its own GPU. The swarm require
 all peers end on one model without an alarm.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import time

@@ -4,8 +4,6 @@
 README.md in this folder explains the table.
 """
 
-from __future__ import annotations
-
 import sys
 from argparse import ArgumentParser, Namespace
 from dataclasses import replace

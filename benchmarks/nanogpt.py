@@ -1,8 +1,6 @@
 #!/usr/bin/env python3
 """Run examples/nanogpt.py with its defaults and 1 to 8 peers. Exits with 1 unless all beat nanoGPT's published loss."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -5,8 +5,6 @@ The model is sent uncompressed, so that the transport is measured and not the co
 Linux and root. README.md in this folder says exactly what is measured.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

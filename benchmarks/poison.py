@@ -5,8 +5,6 @@ Runs at home bandwidth in the simulator. Exits with 1 if a fault raises the heal
 3% or is not named, or if a healthy swarm refuses 2% of its exchanges. README.md in this folder explains the table.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from argparse import ArgumentParser, Namespace

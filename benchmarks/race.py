@@ -6,8 +6,6 @@ Computation is padded to a fixed time per step, as if each peer had its own GPU.
 added to that. See README.md in this folder.
 """
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import json

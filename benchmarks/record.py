@@ -7,8 +7,6 @@ The command runs in the repository's root, and must accept `--json`. Without a c
     python benchmarks/record.py exchange
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

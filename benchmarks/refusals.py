@@ -4,8 +4,6 @@
 Exits with 1 if a swarm refuses 2% of its exchanges, or if an alarm names one of its peers.
 """
 
-from __future__ import annotations
-
 import sys
 from argparse import ArgumentParser, Namespace
 from dataclasses import asdict
@@ -47,8 +45,12 @@ def main() -> None:
 def measure(options: Namespace, folder: Path) -> Report:
     """Return one row per swarm."""
     rows = [
-        measure_swarm(Setting(*cell, options.thin, options.unequal, options.rounds, options.seed))
-        for cell in product(options.peers or SIZES, options.optimizer or OPTIMIZERS, (False, True))
+        measure_swarm(
+            Setting(peers, optimizer, has_server, options.thin, options.unequal, options.rounds, options.seed)
+        )
+        for peers, optimizer, has_server in product(
+            options.peers or SIZES, options.optimizer or OPTIMIZERS, (False, True)
+        )
     ]
     failures = [
         "{peers} peers with {optimizer}, server {server}: {refused:.1%} refused, {accused} named".format(**row)

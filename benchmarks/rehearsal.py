@@ -9,8 +9,6 @@ With --full-size, four daemons hold the tensors of gpt-125m instead, on connecti
 steps are replaced by a cheap stand-in. Exits with 1 unless they end on one model.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re
@@ -295,7 +293,9 @@ def draw_homes(count: int) -> dict[str, Household]:
         return [values[0], *draw.sample([values[n % len(values)] for n in range(1, count)], count - 1)]
 
     names = [ORGANIZER, *(f"member{number:02}" for number in range(1, count))]
-    return dict(zip(names, map(Household, *map(spread, (STEPS_S, UPLINKS_MBIT, LATENCIES_MS, NATS))), strict=True))
+    return dict(
+        zip(names, map(Household, *map(spread, (STEPS_S, UPLINKS_MBIT, LATENCIES_MS, NATS)), strict=True), strict=True)
+    )
 
 
 def of_kind(events: list[EventRecord], kind: str) -> list[EventRecord]:

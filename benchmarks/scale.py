@@ -5,8 +5,6 @@ Virtual peers with the daemon's own peer sampling and partner choice, on a virtu
 in this folder explains the table.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

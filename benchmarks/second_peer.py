@@ -5,8 +5,6 @@ Each peer takes as many steps as that machine, with the learning rate that is be
 clock. `--keep` reuses the runs of the single machine. To install the images, run: apt-get install dataset-fashion-mnist
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import math

@@ -8,8 +8,6 @@ steps are padded by sleeping. All traffic stays on loopback. Requires Linux. Exi
 or disk usage grow in the second half, if a command fails, or if a process outlives its daemon.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

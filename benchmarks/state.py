@@ -4,8 +4,6 @@
 Real peers whose steps do no computation. README.md in this folder explains the table.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

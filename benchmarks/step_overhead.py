@@ -5,8 +5,6 @@ Each process trains two copies of the model, one with AdamW alone and one as a l
 The time is the CPU time of all ranks, with all their threads, during the calls to ``step()``.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import time

@@ -8,8 +8,6 @@ A fault is injected about every 15 seconds: a killed or suspended process, a con
 the failure of a bootstrap node, or the replacement of a peer. The run without faults has as many live peers on average.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import math

@@ -6,8 +6,6 @@ The first peer's household pings a server all the time, and later uploads a file
 this folder says exactly what is replaced and what is measured.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

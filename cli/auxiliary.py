@@ -1,7 +1,5 @@
 """peer auxiliary: carry a run's averaging on a server with a public address."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """peer benchmark: check that this machine's GPU trains correctly, and measure its speed."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 from typing import TextIO

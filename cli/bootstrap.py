@@ -1,7 +1,5 @@
 """peer bootstrap: a standalone DHT node for peer discovery."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """peer simulate compare: run a grid of simulations and compare the results."""
 
-from __future__ import annotations
-
 import math
 import sys
 import threading

@@ -1,7 +1,5 @@
 """peer doctor: diagnose problems with this machine, its network and the swarm."""
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """peer eval: evaluate a model on validation data."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

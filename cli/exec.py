@@ -1,7 +1,5 @@
 """peer exec: run a program of the Python environment in which peerloom is installed."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """peer export: export the model in transformers format."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -1,7 +1,5 @@
 """peer run forecast: choose the model for a swarm, and estimate what the run is worth."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -11,7 +9,7 @@ from peer.errors import ConfigError
 from peer.lm.daemon.config import MODEL, Config
 from peer.lm.machines import DAY_S, MachineGroup, online_share, parse_group
 from peer.system.progress import loading_torch
-from peer.system.units import counted, duration, quantity
+from peer.system.units import align, counted, duration, quantity
 
 from .help import Command, examples, model_option, option, settings
 
@@ -110,9 +108,7 @@ def _describe_choice(choice: Choice, groups: Sequence[MachineGroup]) -> Rows:
     best = choice.best
     alone_model = choice.alone.preset.run.model
     heading = ("", "peers", "tokens per parameter", "sweeps", "loss", "worth")
-    table = [heading, *map(_cells, choice.options)]
-    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-    lines = ["  ".join(map(str.ljust, cells, widths)).rstrip() for cells in table]
+    lines = align([heading, *map(_cells, choice.options)])
     is_part_time = any(each.online < 1 for each in groups)
     own = "hours and best preset" if is_part_time else "best preset"
     lines.append(f"worth: in units of the best machine with its own {own} (for this duration, {alone_model})")

@@ -1,7 +1,5 @@
 """peer generate: complete a prompt."""
 
-from __future__ import annotations
-
 import math
 import os
 import random

@@ -1,12 +1,10 @@
 """Shared command line options and utilities for formatting the `--help` output."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -14,8 +12,6 @@ from peer.errors import ConfigError
 from peer.lm.models.configs import preset_names
 from peer.lm.optim import INNER_OPTIMIZERS
 from peer.system.home import HOME
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 WIDTH = 100
 CONTEXT: dict[str, Any] = {"max_content_width": WIDTH, "help_option_names": ["-h", "--help"]}
@@ -50,7 +46,8 @@ class Command(click.Command):
     """A command whose --help output lists the options by group, in declaration order."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs | {"context_settings": CONTEXT})
+        kwargs["context_settings"] = CONTEXT
+        super().__init__(*args, **kwargs)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write each group of options under its heading."""
@@ -103,7 +100,7 @@ def refuse_empty(name: str, values: Sequence[object]) -> None:
         raise ConfigError(f"{name} is empty; check for an unset shell variable")
 
 
-def option(*names: str, **kwargs: Any) -> Callable[[F], F]:
+def option[F: Callable[..., Any]](*names: str, **kwargs: Any) -> Callable[[F], F]:
     """Wrap `click.option`, adding a `group` argument that sets the option's heading in the --help output."""
     return click.option(*names, cls=Option, **kwargs)
 
@@ -181,7 +178,7 @@ REPEATABLE = ("--data", "--bootstrap", "--log")
 ADDRESSES = ("bootstrap", "port", "listen", "announce", "port_mapping")
 
 
-def settings(*names: str) -> Callable[[F], F]:
+def settings[F: Callable[..., Any]](*names: str) -> Callable[[F], F]:
     """Return a decorator that declares the options for the named fields of `Config`.
 
     If no names are given, all options are declared and grouped under their headings.
@@ -199,7 +196,7 @@ def settings(*names: str) -> Callable[[F], F]:
     return declare
 
 
-def model_option(default: str, group: str | None = None) -> Callable[[F], F]:
+def model_option[F: Callable[..., Any]](default: str, group: str | None = None) -> Callable[[F], F]:
     """Declare the --model option, which selects the model for a new run."""
     text = f"A preset ({', '.join(preset_names())}), or the transformers config.json of a causal language model."
     return option("--model", group=group, metavar="NAME|FILE", help=f"{text}  [default: {default}]")

@@ -1,7 +1,5 @@
 """Commands that inspect or control a local peer: status, pause, resume and web."""
 
-from __future__ import annotations
-
 import json
 import math
 import time
@@ -15,7 +13,7 @@ from peer.net.join_link import JoinLink
 from peer.replica.checkpoints import checkpoint_list, retention
 from peer.replica.checkpoints.checkpoint_list import CheckpointEntry
 from peer.system.home import BOOTSTRAP_HOME, HOME, Home
-from peer.system.units import counted, duration, quantity, size
+from peer.system.units import align, counted, duration, quantity, size
 
 from .help import Command, home_option, link_argument, option
 
@@ -111,9 +109,8 @@ def _list_checkpoints(owner: Home) -> None:
         age = duration(max(0.0, time.time() - entry.time))
         loss = _format_loss(entry, best)
         rows.append((str(entry.round), age, loss, why, quantity(entry.tokens), size(entry.size_bytes), entry.path.name))
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows if found else ():
-        click.echo("  ".join(map(str.ljust, row, widths)).rstrip())
+    if found:
+        click.echo("\n".join(align(rows)))
     total = size(sum(entry.size_bytes for entry in found))
     click.echo(f"{counted(len(found), 'checkpoint')}, {total}, in '{owner.checkpoints}'.")
     for path in checkpoint_list.unreadable_paths(owner.path):

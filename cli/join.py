@@ -1,7 +1,5 @@
 """peer join: start the daemon and print its events."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

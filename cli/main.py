@@ -1,7 +1,5 @@
 """The `peer` command. Subcommands are imported lazily."""
 
-from __future__ import annotations
-
 import io
 import logging
 import os
@@ -116,7 +114,7 @@ def main(arguments: list[str] | None = None) -> None:
         _fail(error.format_message() + hint, error.exit_code)
     except click.ClickException as error:
         _fail(error.format_message(), error.exit_code)
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         sys.exit(INTERRUPTED)
     except Exception as error:  # noqa: BLE001  the process must exit even if worker threads are running
         if isinstance(error, ModuleNotFoundError) and not Installation.detect().has_torch:

@@ -1,7 +1,5 @@
 """peer preview: show training examples without training."""
 
-from __future__ import annotations
-
 import tempfile
 from contextlib import closing
 from dataclasses import replace

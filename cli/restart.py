@@ -1,7 +1,5 @@
 """Continue `peer join` in a new process after it has lost its GPU, which no process can get back."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Any, NoReturn

@@ -1,7 +1,5 @@
 """peer run: create a run and manage it with amendments."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The options that `peer join`, `peer auxiliary` and `peer bootstrap` save for their next start."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shlex
@@ -17,12 +15,12 @@ from peer.net.join_link import JoinLink
 from peer.system.environment import Environment
 from peer.system.home import HOME, Home
 
-from .help import F, option
+from .help import option
 
 logger = logging.getLogger("peer")
 
 
-def forget_option(names: Sequence[str], example: str) -> Callable[[F], F]:
+def forget_option[F: Callable[..., Any]](names: Sequence[str], example: str) -> Callable[[F], F]:
     """Declare the --forget option, which accepts the given fields of `Config`."""
     return option(
         "--forget",

@@ -1,7 +1,5 @@
 """peer service: run this machine's peer or public node as a systemd user service."""
 
-from __future__ import annotations
-
 import getpass
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """peer simulate: run one algorithm on many virtual peers in a single process."""
 
-from __future__ import annotations
-
 import os
 import sys
 from dataclasses import fields

@@ -1,7 +1,5 @@
 """peer swarm: train one model with several local peers."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from contextlib import ExitStack

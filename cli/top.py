@@ -1,7 +1,5 @@
 """peer top: a live view of the local peer and its swarm."""
 
-from __future__ import annotations
-
 import math
 import os
 import select

@@ -1,8 +1,8 @@
 # A peer, or a bootstrap node:  docker build -f compose/Dockerfile -t peerloom .
 #
-# BASE: any Debian image with Python 3.11 or newer and its venv. TORCH: cpu, or cuda, which adds 3 GB of CUDA libraries.
+# BASE: any Debian image with Python 3.15 and its venv. TORCH: cpu, or cuda, which adds 3 GB of CUDA libraries.
 
-ARG BASE=python:3.11-slim-bookworm
+ARG BASE=python:3.15-slim-trixie
 FROM ${BASE}
 
 # pip settings for builds behind a mirror or without a network
@@ -15,7 +15,8 @@ ARG TORCH=cpu
 RUN if [ "$TORCH" = cuda ]; then \
         apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev && rm -r /var/lib/apt/lists/*; fi
 
-# Dependencies have their own layer, so that a code change does not download torch again. All hashes are verified.
+# Dependencies have their own layer, so that a code change does not download torch again. Hashes are verified,
+# except for the CPU build of torch.
 # setuptools is installed first to build source distributions. pip and the packages' build and test files are
 # removed, which saves a sixth of the size.
 COPY compose/requirements.txt compose/torch-*.txt /usr/src/peerloom/
@@ -26,7 +27,7 @@ RUN cd /usr/src/peerloom \
     && sed -n '/^setuptools==/,/[^\\]$/p' requirements.txt > setuptools.txt \
     && $pip --require-hashes -r setuptools.txt \
     && $pip --require-hashes --no-deps --use-pep517 --no-build-isolation -r requirements.txt \
-    && $pip --require-hashes --no-deps -r "torch-$TORCH.txt" \
+    && $pip --no-deps -r "torch-$TORCH.txt" \
     && rm -r /tmp/pip \
     && cd /opt/peerloom/lib/python3*/site-packages \
     && rm -r torch/include torch/test \

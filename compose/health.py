@@ -1,7 +1,5 @@
 """Container health check: health.py [HOME]. Prints the problem and exits with status 1 if there is one."""
 
-from __future__ import annotations
-
 import sys
 import time
 from pathlib import Path

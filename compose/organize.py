@@ -4,8 +4,6 @@ The slow peer is the organizer, because it is the only peer with a fixed home. I
 containers read the signed run, the auxiliary peer's link and its multiaddr from files in the volume.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -7,8 +7,6 @@ replaced by the content of the file.
 GPUs are assigned likewise, by the folders gpu-1, gpu-2 and so on, which all services share.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

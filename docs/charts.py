@@ -1,7 +1,5 @@
 """Charts of the documentation. They are written as plain SVG, so that they do not change with a plotting library."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """Generate the command reference from --help: `python docs/cli.py > docs/cli.md`."""
 
-from __future__ import annotations
-
 import sys
 
 import click

@@ -9,8 +9,6 @@ The text in between is replaced by the function's output. Except in the main REA
 `commands()` takes no names, and lists the version and the command of every result.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os
@@ -186,7 +184,7 @@ def speedups(comparison: Result, forecast: Callable[[Row], float | None] = _curr
         "Streaming DiLoCo": ("Streaming DiLoCo", ".1f"),
         "limit": ("max_speedup", ".1f"),
     }
-    rows = [row | {"forecast": forecast(row)} for row in _swarm_rows(comparison)]
+    rows: list[dict[str, Any]] = [row | {"forecast": forecast(row)} for row in _swarm_rows(comparison)]
     return markdown(
         columns, [row | {"error": row["peerloom"] and row["forecast"] / row["peerloom"] - 1} for row in rows]
     )

@@ -1,7 +1,5 @@
 """MkDocs hook that adds linked files from outside docs/, so that links work both on the site and in a clone."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

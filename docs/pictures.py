@@ -4,8 +4,6 @@ Five daemons of different speeds train a small model on Moby Dick. The screensho
 `peer top` output.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -8,8 +8,6 @@ A page marks each of them with a function of this module and its arguments:
 In docs/limits.md, each row gets the value of the constant that it names.
 """
 
-from __future__ import annotations
-
 import re
 import typing
 from collections.abc import Callable, Iterable, Iterator

@@ -49,7 +49,7 @@ class Block(nn.Module):
         query, key, value = self.qkv(self.attention_norm(x)).unflatten(2, (3, HEADS, -1)).permute(2, 0, 3, 1, 4)
         attended = nn.functional.scaled_dot_product_attention(query, key, value, is_causal=True)
         x = x + self.attention_out(attended.transpose(1, 2).flatten(2))
-        return x.add(self.mlp_out(nn.functional.gelu(self.mlp_in(self.mlp_norm(x)))))
+        return torch.add(x, self.mlp_out(nn.functional.gelu(self.mlp_in(self.mlp_norm(x)))))
 
 
 class GPT(nn.Module):

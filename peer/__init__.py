@@ -13,49 +13,32 @@ Example:
 The public API is imported lazily, so ``import peer`` does not load torch or any networking library.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING
+lazy import peer.integrations as integrations
+lazy from peer.errors import PeerError
+lazy from peer.lordo import LoRDO
+lazy from peer.node.config import SwarmConfig
+lazy from peer.optimizer import Optimizer
+lazy from peer.run.definition import ExchangeConfig, OuterConfig, Run
+lazy from peer.run.organizer import create_run
+lazy from peer.run.schedule import ScheduleConfig
+lazy from peer.sampler import ShardSampler
+lazy from peer.scheduler import Scheduler
+lazy from peer.swarm import Swarm
 
 __version__ = "0.10.0.dev0"
 
-_MODULES = {
-    "Run": "peer.run.definition",
-    "Swarm": "peer.swarm",
-    "Optimizer": "peer.optimizer",
-    "LoRDO": "peer.lordo",
-    "Scheduler": "peer.scheduler",
-    "ShardSampler": "peer.sampler",
-    "create_run": "peer.run.organizer",
-    "SwarmConfig": "peer.node.config",
-    "ExchangeConfig": "peer.run.definition",
-    "OuterConfig": "peer.run.definition",
-    "ScheduleConfig": "peer.run.schedule",
-    "PeerError": "peer.errors",
-}
-
-if TYPE_CHECKING:
-    from peer import integrations as integrations
-    from peer.errors import PeerError as PeerError
-    from peer.lordo import LoRDO as LoRDO
-    from peer.node.config import SwarmConfig as SwarmConfig
-    from peer.optimizer import Optimizer as Optimizer
-    from peer.run.definition import ExchangeConfig as ExchangeConfig
-    from peer.run.definition import OuterConfig as OuterConfig
-    from peer.run.definition import Run as Run
-    from peer.run.organizer import create_run as create_run
-    from peer.run.schedule import ScheduleConfig as ScheduleConfig
-    from peer.sampler import ShardSampler as ShardSampler
-    from peer.scheduler import Scheduler as Scheduler
-    from peer.swarm import Swarm as Swarm
-else:
-    __all__ = list(_MODULES)
-
-    def __getattr__(name: str) -> object:
-        if name == "integrations":
-            return import_module("peer.integrations")
-        if name not in _MODULES:
-            raise AttributeError(f"module 'peer' has no attribute '{name}'")
-        return getattr(import_module(_MODULES[name]), name)
-
-    def __dir__() -> list[str]:
-        return __all__
+__all__ = [
+    "ExchangeConfig",
+    "LoRDO",
+    "Optimizer",
+    "OuterConfig",
+    "PeerError",
+    "Run",
+    "ScheduleConfig",
+    "Scheduler",
+    "ShardSampler",
+    "Swarm",
+    "SwarmConfig",
+    "create_run",
+    "integrations",
+]

@@ -4,8 +4,6 @@ An auxiliary peer is an ordinary member with the same life cycle. What differs i
 (`peer.replica.auxiliary`) and the way in which it answers offers (`peer.averaging.auxiliary`).
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import AsyncIterator

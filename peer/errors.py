@@ -11,8 +11,6 @@ Functions that validate a request return a `Refusal` instead of raising an excep
 logged as a `peer.events.Skip` event.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ with millisecond precision, and the "event" key holds the event type. Non-finite
 `make docs` generates docs/events.md from the docstrings in this module.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, fields
 from datetime import UTC, datetime

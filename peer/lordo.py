@@ -22,8 +22,6 @@ Without a swarm, there is no anchor from which to compute Δ, and a copy of the 
 as the state. The gradient then takes the place of Δ, as in GaLore (arXiv 2403.03507).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """A torch optimizer wrapper for training in a swarm."""
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A sampler that gives each peer its own order of a shared dataset."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sized
 
 import torch

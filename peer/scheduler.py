@@ -1,7 +1,5 @@
 """A learning rate scheduler that follows the progress of the run instead of counting this peer's steps."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Any, SupportsIndex
 

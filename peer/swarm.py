@@ -1,7 +1,5 @@
 """The public `Swarm` class, which sets up the home directory and networking and runs a `Node` in the background."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

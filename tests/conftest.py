@@ -4,8 +4,6 @@ Tests run in parallel on few cores, where extra threads only add contention. Hyp
 any example may take a second on a busy machine.
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 import inspect

@@ -8,8 +8,6 @@ the first failure. The libraries for mutation testing either start a process per
 such as properties and data classes.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import os

@@ -1,7 +1,5 @@
 """The benchmarks run and report consistent numbers; timings are not tested."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

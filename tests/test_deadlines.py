@@ -1,7 +1,5 @@
 """Waits on unresponsive processes and machines time out."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

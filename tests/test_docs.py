@@ -1,7 +1,5 @@
 """The tables, names, numbers and examples in docs/ match the code."""
 
-from __future__ import annotations
-
 import ast
 import doctest
 import importlib

@@ -1,7 +1,5 @@
 """`peer.errors` sanitizes refusals from other peers, so that they are safe to count, log and print."""
 
-from __future__ import annotations
-
 import pytest
 
 from peer.errors import Refusal, refusal_from_peer, suggest

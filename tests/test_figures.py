@@ -1,7 +1,5 @@
 """Results are recorded with their origin, and the documentation's tables and charts are generated from them."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

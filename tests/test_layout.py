@@ -3,8 +3,6 @@
 The rules for imports are in .importlinter.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import tomllib

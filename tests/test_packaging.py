@@ -1,19 +1,14 @@
 """The sdist and the wheel are complete, and the command `peer` works from the wheel alone."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
 import sys
 import tarfile
 import zipfile
-from importlib.metadata import distributions
 from pathlib import Path
 
 import pytest
-from packaging.specifiers import SpecifierSet
-from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parents[1]
 
@@ -55,7 +50,6 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def wheel(sdist: Path) -> Path:
     folder = sdist.parents[1] / "unpacked"
     with tarfile.open(sdist) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has no filters.
         archive.extractall(folder)
     (source,) = folder.iterdir()
     return build("wheel", source, folder.parent / "wheel")
@@ -77,15 +71,6 @@ def test_the_sdist_has_the_files_for_tests_and_builds(sdist: Path) -> None:
     assert {"proto/peer.proto", "constraints.txt", "Makefile", "LICENSE", "README.md", "docs/cli.md"} <= names
     assert {path.relative_to(ROOT).as_posix() for path in (ROOT / "tests").rglob("*.py")} <= names
     assert {"examples/own_loop.py", "mkdocs.yml", "CHANGELOG.md"} <= names
-
-
-def test_the_pinned_versions_support_the_python_of_debian_12() -> None:
-    lines = (ROOT / "constraints.txt").read_text().splitlines()
-    pins = {(canonicalize_name(name), version) for name, _, version in (line.partition("==") for line in lines)}
-    pinned = [each for each in distributions() if (canonicalize_name(each.name), each.version) in pins]
-    assert pinned
-    supported = {each.name: SpecifierSet("".join(each.metadata.get_all("Requires-Python", []))) for each in pinned}
-    assert {name: versions for name, versions in supported.items() if "3.11.2" not in versions} == {}
 
 
 def test_the_wheel_has_every_file_of_the_packages_and_nothing_else(wheel: Path) -> None:

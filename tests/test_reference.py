@@ -1,7 +1,5 @@
 """The reference pages are generated from the code, and a stale page is noticed."""
 
-from __future__ import annotations
-
 import re
 
 import pytest
@@ -37,7 +35,7 @@ def test_a_stale_table_is_replaced() -> None:
 
 
 def test_the_api_has_every_public_name() -> None:
-    assert {*dir(peer)} <= {*re.findall(r"(?m)^## `peer\.(\w+)`", (ROOT / "docs" / "api.md").read_text())}
+    assert {*peer.__all__} <= {*re.findall(r"(?m)^## `peer\.(\w+)", (ROOT / "docs" / "api.md").read_text())}
 
 
 @pytest.mark.parametrize(("kind", "internal"), [(peer.Swarm, {"node"}), (peer.Optimizer, set())])

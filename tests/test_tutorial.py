@@ -1,7 +1,5 @@
 """The commands and files of the tutorial work in the order shown. tests/gpu/test_readme.py runs those of the README."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import textwrap

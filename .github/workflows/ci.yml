@@ -37,7 +37,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make swarm PYTHON=python ARGS="--peers 2 --rounds 2 --device cpu"
@@ -62,7 +62,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stack: [oldest, newest, kaggle, colab]
+        stack: [oldest, newest, notebook]
     env:
       UV_TORCH_BACKEND: cpu
     steps:

@@ -19,9 +19,9 @@ jobs:
   run:
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ inputs.minutes }}
-    # constraints.txt was frozen on Python 3.11. The tests mount disks and create network namespaces.
+    # The tests mount disks and create network namespaces.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --privileged --init --shm-size 1g
     env:
       # pip prefers the "+cpu" build of the pinned torch from this index to the CUDA build from PyPI.

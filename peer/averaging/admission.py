@@ -1,7 +1,5 @@
 """Decides whose offers a peer accepts, and which slices it has time and bandwidth for without crowding out others."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

@@ -10,8 +10,6 @@ has no gradients, so it takes its round and the lag of its momentum from what th
     `AuxiliaryAdmission`  which offers it accepts, and what it learns from them
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

@@ -12,8 +12,6 @@ Either both sides of an exchange apply the same delta with opposite signs, or ne
     `Settlement`        records the result, and queues the delta for the training thread
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

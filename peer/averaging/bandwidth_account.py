@@ -1,7 +1,5 @@
 """A peer's bandwidth and CPU time for exchanges: fills its token buckets, and charges each exchange to one of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from peer.averaging.delta import SlicedModel

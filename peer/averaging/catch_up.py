@@ -15,8 +15,6 @@ does not continue it. A lossy codec carries only a part of a backlog. The rest i
 the next exchange.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

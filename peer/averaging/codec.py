@@ -19,8 +19,6 @@ overhead is most of the cost. For large pieces, it is the traffic to memory, so 
 to bytes as early as possible. There is no matrix product on the device, whose precision a script may have lowered.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from dataclasses import dataclass

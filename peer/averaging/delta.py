@@ -4,8 +4,6 @@ The pieces of the exchanged slices are grouped into batches, and the codec proce
 bounded size, and a delta stays encoded until it is applied, so an exchange never holds a dense copy of the model.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ event loop                             queue ┐                                
 training thread        ─ step ─► g_before ───┴─► apply ─► step ─► g_after ────┘
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

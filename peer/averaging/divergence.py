@@ -12,8 +12,6 @@ model, so the distance is extrapolated from the norm of the delta.
 alarm when the models are too far apart for their average to be useful.
 """
 
-from __future__ import annotations
-
 import math
 from statistics import median_low
 

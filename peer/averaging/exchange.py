@@ -1,7 +1,5 @@
 """Local state of one exchange, from offer to completion."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

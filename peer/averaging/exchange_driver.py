@@ -4,8 +4,6 @@ The peers take turns, so one loop alternates between computing a leg (in a worke
 second task sends the outgoing messages, so that acknowledgments and aborts are noticed while a leg is being sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

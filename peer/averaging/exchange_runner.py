@@ -1,7 +1,5 @@
 """The part of an exchange that is the same for both sides, from the accepted offer to its end."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from dataclasses import dataclass, field

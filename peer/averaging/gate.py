@@ -13,8 +13,6 @@ The first two compare a partner with the others. If all partners are far away or
 or the run, and nobody is refused. In a run with `non_iid`, neither can be told from different data, so neither applies.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Mapping, Set

@@ -1,7 +1,5 @@
 """Measures what the gate decides by, and passes its limits on to each exchange (see `peer.averaging.gate`)."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import dataclass

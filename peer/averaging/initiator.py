@@ -1,7 +1,5 @@
 """The side of an exchange that dials the partner and makes the offer."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Chooses the partner of a peer's next offer. `peer.averaging.partners` has the rule by which neighbors take turns."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Measures the `Mixing` from which two partners tell work in transit from a backlog (see `catch_up`)."""
 
-from __future__ import annotations
-
 import math
 from statistics import fmean
 

@@ -4,8 +4,6 @@ The initiator offers its free slices, and states how many of them its bandwidth 
 rank highest for both. The checks return None on success, or a `Refusal` that states the reason.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -6,8 +6,6 @@ attackers cannot take all the places (an eclipse attack). The rest are peers tha
 once it has left, fails, or is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from peer.averaging.partners import PartnerTable

@@ -1,7 +1,5 @@
 """Passes the sweep duration, the divergence and the other peers' speeds to the replica, and raises related alarms."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

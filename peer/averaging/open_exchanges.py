@@ -8,8 +8,6 @@ concurrent exchanges, once as part of a slice and once by a projection. The two 
 but they cannot increase the distance between two peers.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterator, Sequence

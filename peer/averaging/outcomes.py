@@ -1,7 +1,5 @@
 """Counts and logs exchange outcomes, penalizes partners for failures, and queries outcomes that are in doubt."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Set
 from dataclasses import dataclass

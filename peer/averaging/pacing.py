@@ -10,8 +10,6 @@ household leaves idle (see `peer.net.ledbat`). Every exchange is paid for from t
 If exchanges are delayed, tokens accumulate and the next exchanges are larger, so delay does not lower the throughput.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Validates the work counter that a partner sends with an exchange, and reports a leap of the count."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from statistics import fmean

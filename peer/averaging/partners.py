@@ -7,8 +7,6 @@ candidate's priority is the caller's preference for it, multiplied by the number
 partner. The candidate with the highest priority is selected, with ties broken at random.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, ItemsView, Sequence, ValuesView
 from dataclasses import dataclass, field, replace

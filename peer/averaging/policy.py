@@ -1,7 +1,5 @@
 """The rules of an exchange that depend on who takes part. `peer.averaging.auxiliary` has the exceptions."""
 
-from __future__ import annotations
-
 from peer.averaging.pacing import Pacer
 from peer.net.wire.peer_pb2 import Offer
 from peer.progress.token_count import bound_weight

@@ -14,8 +14,6 @@ A basis is untrusted. It is sent as small integers, which both peers orthonormal
 therefore an orthogonal projection, and the norm of Δ is that of the factor.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

@@ -21,8 +21,6 @@ The caller performs all I/O: it passes each received message to `receive`, calls
 sends the messages returned by `next_message`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum
 from typing import Any

@@ -4,8 +4,6 @@ A script that damages its weights a little in every step is pulled back by each 
 refused several times in a row. The streak is a CUSUM statistic. It only informs the organizer, and refuses nothing.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 TOLERATED_SHARE = 0.1

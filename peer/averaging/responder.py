@@ -1,7 +1,5 @@
 """The side of an exchange that answers the offer, and remembers the outcome for a partner that is in doubt."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, field
 

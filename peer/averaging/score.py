@@ -10,8 +10,6 @@ the loss a little for good. What counts is therefore the size of a difference, a
 *score* is the moving average of the robust z-scores of its benefits among those of the other partners.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median

@@ -1,7 +1,5 @@
 """The end of an exchange: its cost is settled, and its delta is queued or its failure is recorded."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

@@ -12,8 +12,6 @@ The averaged buffers of a module stay in one slice unless they are large, becaus
 covariance of which only some rows have been averaged is not even symmetric.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence

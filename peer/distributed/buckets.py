@@ -4,8 +4,6 @@ The number of collectives depends only on the number of bytes. A bucket is a run
 dtypes, and a large tensor spans several buckets.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
@@ -216,7 +214,7 @@ class _Route(NamedTuple):
 
     def has_memory_of(self, tensors: list[Tensor]) -> bool:
         """Return whether the streams still refer to these tensors."""
-        return len(tensors) == len(self.aliases) and all(map(Tensor.is_set_to, tensors, self.aliases))
+        return len(tensors) == len(self.aliases) and all(map(Tensor.is_set_to, tensors, self.aliases, strict=True))
 
 
 class _Sharding(NamedTuple):

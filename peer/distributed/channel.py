@@ -4,8 +4,6 @@ It is a socket rather than a process group. A collective cannot be interrupted b
 paused, and does not tell which rank has failed. The weights still travel through the process group.
 """
 
-from __future__ import annotations
-
 import json
 import queue
 import socket
@@ -67,7 +65,7 @@ class Channel:
             try:
                 while True:
                     self._on_message(_read_message(stream))
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 self._on_message(None)
             self._outbox.put(b"")
             self._writer.join(CLOSE_TIMEOUT_S)

@@ -13,8 +13,6 @@ torchrun kills all ranks soon after the first has exited.
 This package has been tested with Gloo on CPUs, but not with NCCL.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

@@ -4,8 +4,6 @@ Every rank takes the step itself, as PyTorch expects, so an optimizer may commun
 leader decides whether a step is taken, and with which learning rate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any

@@ -1,14 +1,12 @@
 """The steps of a job: the leader runs an ordinary `Stepper`, on whose command all ranks take their inner step."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import deepcopy
 from dataclasses import astuple, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -26,9 +24,8 @@ from peer.replica.checkpoints.checkpoint import encode_tree
 from peer.replica.model_checks import is_dtensor, is_sharded, local_tensor
 from peer.replica.state import Tensors, describe_mismatch, shapes_of, state_of
 from peer.replica.validator import EvalFn, collect_losses
-
-if TYPE_CHECKING:
-    from peer.distributed.mirror import MirroredModel
+lazy from peer.distributed import mirror
+lazy from peer.distributed.mirror import MirroredModel
 
 RANKS_KEY = "peer.ranks"
 """Key in `State.extra` of the followers' registered states. Those of the leader are saved as by a plain peer."""
@@ -90,8 +87,6 @@ class JobStepper:
         self._stepper: Stepper | None = None
         self._mirror: MirroredModel | None = None
         if is_sharded(model):
-            from peer.distributed import mirror  # Importing FSDP2 takes a second.
-
             with_gradients = node is not None and not node.run.exchange.non_iid
             self._mirror = mirror.MirroredModel(job, model, options.share_frozen, options.buffers, with_gradients)
         self._copies = copies = self._mirror or ReplicatedModel(job, model, options.share_frozen, options.buffers)

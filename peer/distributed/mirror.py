@@ -6,8 +6,6 @@ is scattered before the script continues. Frozen parameters that every peer load
 LoRA adapter, are not mirrored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import torch

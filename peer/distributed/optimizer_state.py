@@ -13,8 +13,6 @@ The slots are part of the replica's state, so a download, a rollback or a recove
 for a plain peer. A state with the last two kinds of entries suits only a job of the same size.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Checks that the ranks of a job train one model together."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

@@ -8,8 +8,6 @@ The store has no authentication, so whoever reaches it can read the token and po
 sent over these connections.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import logging

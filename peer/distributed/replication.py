@@ -1,7 +1,5 @@
 """Sends the followers what has changed in the leader's model, for DDP and for `peer join` on several GPUs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 import torch

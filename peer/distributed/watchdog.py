@@ -4,8 +4,6 @@ A job in which nothing happens is not necessarily stuck: the peer may be paused,
 hangs only if another one is waiting for it, that is, has entered a collective operation that the first has not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

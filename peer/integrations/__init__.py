@@ -9,18 +9,15 @@ Start with `transformers` or `lightning`. No framework is imported until one of 
 `notebook` runs `peer join` from Jupyter.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 from peer.errors import ConfigError
 from peer.integrations.options import Options
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from peer.optimizer import BufferRoles
-    from peer.swarm import Swarm
+lazy from peer.integrations.lightning import add_callback
+lazy from peer.integrations.transformers import connect_trainer
+lazy from peer.optimizer import BufferRoles
+lazy from peer.swarm import Swarm
 
 
 def connect(
@@ -60,12 +57,8 @@ def connect(
     options = Options(eval_batches, eval_fn, work_fn, share_frozen, offload, buffers)
     packages = {base.__module__.partition(".")[0] for base in type(trainer).__mro__ if base.__name__ == "Trainer"}
     if "transformers" in packages:
-        from peer.integrations.transformers import connect_trainer
-
         connect_trainer(trainer, swarm, options)
     elif packages & {"lightning", "pytorch_lightning"}:
-        from peer.integrations.lightning import add_callback
-
         add_callback(trainer, swarm, options, "lightning.pytorch" if "lightning" in packages else "pytorch_lightning")
     else:
         raise ConfigError(

@@ -1,7 +1,5 @@
 """What the integrations derive from a trainer's batches: the validation loss and the order."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice

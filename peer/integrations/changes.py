@@ -1,7 +1,5 @@
 """Changes to a trainer that last only while it trains in the swarm."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

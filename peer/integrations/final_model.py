@@ -1,7 +1,5 @@
 """Checks that a trainer returns with the weights that the final averaging has produced."""
 
-from __future__ import annotations
-
 from torch import nn
 
 from peer.errors import ConfigError

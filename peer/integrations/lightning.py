@@ -1,7 +1,5 @@
 """Connects Lightning's ``Trainer`` to a swarm."""
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -10,8 +10,6 @@ Interrupting the cell makes the peer save and leave. Running the cell again resu
 with their outputs, so these never contain a join link.
 """
 
-from __future__ import annotations
-
 import getpass
 import io
 import os
@@ -22,6 +20,7 @@ from importlib import import_module
 from typing import Self
 
 from matplotlib.figure import Figure
+lazy from IPython.display import display
 
 from peer.errors import ConfigError, PeerError
 from peer.monitoring.dashboard import overview as dashboard
@@ -44,7 +43,7 @@ def read_link(secret: str = "PEERLOOM_LINK") -> str:
     """
     try:
         text = _read_secret(secret) or getpass.getpass(f"This notebook has no secret {secret}. Paste the join link: ")
-    except (NotImplementedError, EOFError):
+    except NotImplementedError, EOFError:
         raise ConfigError(
             f"store the join link as a secret named {secret}, and give this notebook access to it"
         ) from None
@@ -153,8 +152,6 @@ def watch(*peers: NotebookPeer) -> None:
     Raises:
         PeerError: If a peer has failed.
     """
-    from IPython.display import display
-
     text, plot = (display({"text/plain": ""}, raw=True, display_id=True) for _ in range(2))
     drawn: list[dashboard.Point] = []
     while True:

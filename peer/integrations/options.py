@@ -1,7 +1,5 @@
 """The options of `peer.integrations.connect`, and the optimizer that they describe."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Connects transformers' ``Trainer`` and its subclasses to a swarm."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Counts the tokens or the samples in a trainer's batch. A batch of unknown structure is refused, not guessed at."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

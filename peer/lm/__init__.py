@@ -5,6 +5,13 @@ pretrained model. `data`, `models`, `optim` and `training` are the parts of a tr
 result. The library does not import this package.
 """
 
+import os
+import sys
+
+# By default, transformers downloads GPU code from the Hub, and runs it. RWKV ignores the variable, but needs `kernels`.
+os.environ["USE_HUB_KERNELS"] = "NO"
+sys.modules.setdefault("kernels", None)  # type: ignore[arg-type]
+
 EVALUATED_TOKENS = 131_072
 """Default number of tokens used for evaluation.
 

@@ -1,7 +1,5 @@
 """A run as the commands that need no model see it. Unlike a `Manifest`, it is loaded without torch."""
 
-from __future__ import annotations
-
 from peer.run.definition import Run
 
 MIN_WARMUP_STEPS, MAX_WARMUP_SHARE = 100, 0.1

@@ -1,7 +1,5 @@
 """Select the training device and the compute precision."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

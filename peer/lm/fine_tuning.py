@@ -1,7 +1,5 @@
 """Derives a new run from a pretrained model or an adapter. See docs/fine-tuning.md for the defaults."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Descriptions of the machines of a planned run, such as "4xrtx3090@20Mbit" or "2xrtx5070@10Mbit:8h"."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

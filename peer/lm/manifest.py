@@ -7,8 +7,6 @@ values come from `peer.lm.preset_defaults`. Manifests written by peerloom are *c
 from a preset, so their run ids remain the same if a preset changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
@@ -349,7 +347,7 @@ class Manifest(Run):
         return values | {"task": task}
 
     def _file_values(self) -> dict[str, Any]:
-        values = {"complete": True} | super()._file_values()
+        values = {"complete": True, **super()._file_values()}
         model = configs.preset_text(values.pop("config")) + "\n"
         return values | {"model": model}
 

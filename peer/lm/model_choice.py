@@ -4,8 +4,6 @@ The rival of a swarm is its best machine, training alone with the preset that su
 overtrains a small model is worth little against it, however well its peers mix.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

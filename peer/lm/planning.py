@@ -1,7 +1,5 @@
 """The duration and the forecast of a run that has not started, from a description of its machines."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

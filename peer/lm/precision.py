@@ -1,7 +1,5 @@
 """The floating-point format in which a device multiplies matrices."""
 
-from __future__ import annotations
-
 import torch
 
 _BF16_CAPABILITY = (8, 0)

@@ -3,8 +3,6 @@
 A model that is defined by a config.json uses the preset that is closest in size.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Mapping

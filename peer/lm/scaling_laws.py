@@ -4,8 +4,6 @@ Neither law was fitted to peerloom's presets, and their losses refer to differen
 sizes, and their disagreement indicates the uncertainty.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The result changes no model and refuses no exchange. It tells the organizer sinc
 generous, so that it holds for all honest members. A member that also lies about its speed stays within it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The work that each invited member has contributed to a model."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

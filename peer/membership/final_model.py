@@ -5,8 +5,6 @@ the public node keeps that record for the members that are absent. From then on 
 with that model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from peer.membership.quorum import find_majority

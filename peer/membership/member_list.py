@@ -3,8 +3,6 @@
 HOME/swarm.json holds the member list for `peer top` and other local processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

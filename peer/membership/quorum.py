@@ -7,13 +7,11 @@ ambiguous, because the observer may be the one that is cut off. The run's public
 of a failover cluster: only a peer that reaches it can forget a silent member, or decide without one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from peer.net.dht_keys import key_distance
 from peer.net.records.liveness import is_fresh
@@ -34,8 +32,6 @@ ABSENCE_S = 90.0
 
 SIGMAS = 3.0
 """Standard errors by which a sample's majority must exceed one half. An even split passes 0.1% of the time."""
-
-T = TypeVar("T")
 
 
 class QuorumResult(StrEnum):
@@ -84,7 +80,7 @@ def count_votes(ballots: Mapping[str, bool | None], members: float = 0, sigmas: 
     return Vote(QuorumResult.NO if is_outvoted else QuorumResult.UNKNOWN, holders, reason)
 
 
-def find_majority(ballots: Mapping[str, T | None], are_same: Callable[[T, T], bool]) -> Vote:
+def find_majority[T](ballots: Mapping[str, T | None], are_same: Callable[[T, T], bool]) -> Vote:
     """Return the vote on the value that has the most support. A member that has not answered has the value None."""
 
     def vote_on(center: T | None) -> Vote:

@@ -14,8 +14,6 @@ Each peer maintains a random sample of the live peers. It obtains their signed r
 The caller verifies the signatures of records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from peer.net.dht_keys import RandomSampler

@@ -1,7 +1,5 @@
 """Assignment of data shards to peers without a coordinator."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Collection, Mapping
 

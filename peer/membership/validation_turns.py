@@ -1,7 +1,5 @@
 """Members take turns at validating, so that the same share of their time gives the run a denser curve."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ slices that it has averaged, so work that arrives by several routes counts once.
 copy the counter together with the weights. The work in the model is the mean over its slices.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

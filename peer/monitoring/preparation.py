@@ -1,7 +1,5 @@
 """Makes a peer visible to `peer status` while it downloads what it needs to join."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Prometheus exporter for the daemon's status."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator, Mapping

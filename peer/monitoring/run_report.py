@@ -3,8 +3,6 @@
 `gather_evidence` reads the members' records and asks for reports. `build_report` draws the conclusions, without I/O.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterator, Mapping, Sequence

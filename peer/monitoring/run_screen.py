@@ -1,7 +1,5 @@
 """Put a `RunReport` into words and tables, for the terminal and for the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -9,7 +7,7 @@ from peer.monitoring.run_report import MemberReport, RefusedMember, RunReport, S
 from peer.replica.checkpoints.choice import CHECKPOINT_COLUMNS, checkpoint_rows
 from peer.replica.checkpoints.history import CurvePoint
 from peer.run.access import ORGANIZER, AccessList
-from peer.system.units import counted, duration, percent, quantity, size, throughput
+from peer.system.units import align, counted, duration, percent, quantity, size, throughput
 
 MAX_MEMBERS = 50
 """Number of members in the table. They are ordered by presence and by work."""
@@ -102,10 +100,8 @@ def format_screen(screen: Screen) -> Iterator[str]:
         yield f"  {'ATTENTION':<11} {text}"
     for table in screen.tables:
         yield f"\n{table.title}"
-        rows = [table.columns, *table.rows]
-        widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-        for row in rows:
-            yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()
+        for line in align([table.columns, *table.rows]):
+            yield f"  {line}"
 
 
 def _describe_progress(report: RunReport) -> str:

@@ -3,8 +3,6 @@
 The status is used by `peer status`, `peer top`, `peer swarm` and the Prometheus exporter.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -23,6 +21,7 @@ from peer.system.event_log import EventLog
 from peer.system.home import Home
 from peer.system.lease import LockHolder
 from peer.system.traffic import MonthlyTraffic
+lazy from peer.net.dht import KNOWN_FILE, read_known
 
 RECENT_EXCHANGES = 8
 """Number of recent exchanges over which the median divergence is computed.
@@ -578,8 +577,5 @@ def _is_before(time: str, holder: LockHolder) -> bool:
 
 def known_bootstraps(home: Home, given: Sequence[str]) -> list[str]:
     """Return the bootstrap multiaddrs from `given`, from the running daemon, and from the home directory."""
-    # Imported lazily so that `peer status` does not load the networking libraries.
-    from peer.net.dht import KNOWN_FILE, read_known
-
     running = read_status(home).bootstraps if home.is_running else []
     return list(dict.fromkeys([*given, *running, *read_known(home.path / KNOWN_FILE)]))

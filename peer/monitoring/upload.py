@@ -1,7 +1,5 @@
 """What a peer's exchanges have recently uploaded, and what limits that rate."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal

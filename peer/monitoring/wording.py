@@ -1,7 +1,5 @@
 """Plain words for the codes that events contain. The codes themselves appear only in JSON and in metrics."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any

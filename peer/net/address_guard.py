@@ -9,8 +9,6 @@ result that has been checked is dialed.
   the most public party in the DHT. Nodes tell each other that zone, because not all of them meet that party.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Iterable

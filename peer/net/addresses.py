@@ -9,8 +9,6 @@ An address includes the public key of the peer or node that it refers to. There 
   (https://multiformats.io/multiaddr). It means the same as a peer address, and is used in join links and options.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from enum import IntEnum

@@ -5,13 +5,11 @@ hivemind's DHT and gRPC, and `peer.net.memory_network` implements it within a si
 implementations pass the same contract tests.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol
 
 from peer.errors import Refusal, Unreachable
 from peer.net.addresses import location_of, split_relay
@@ -24,8 +22,6 @@ from peer.net.records.member import Member as Member
 from peer.net.wire.peer_pb2 import Abort, Message
 from peer.system.tasks import task_group
 from peer.system.units import rate
-
-T = TypeVar("T")
 
 LONGEST_LIFE_S = 300.0
 """Maximum lifetime of a DHT value, in seconds. Values with a longer remaining lifetime are ignored."""
@@ -153,7 +149,7 @@ async def dial_any(network: Network, addresses: Sequence[str]) -> Stream:
     return await dial(last)
 
 
-async def find_responsive(candidates: Sequence[T], probe: Callable[[T], Awaitable[bool]], count: int) -> list[T]:
+async def find_responsive[T](candidates: Sequence[T], probe: Callable[[T], Awaitable[bool]], count: int) -> list[T]:
     """Return up to `count` candidates whose probe succeeds, without waiting for those that have vanished.
 
     As in Happy Eyeballs (RFC 8305), the probes are staggered: `count` more of them start every `STAGGER_S` seconds.

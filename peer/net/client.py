@@ -1,14 +1,11 @@
 """Temporary network connections for commands that do not train, such as `peer doctor` and `peer export`."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from peer.errors import ConfigError, Refusal
 from peer.net.base import Network, Stream, describe_isolation, refuse
@@ -21,8 +18,6 @@ from peer.system.files import scratch_folder
 from peer.system.signals import run_until_signal
 
 logger = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -57,7 +52,7 @@ class ClientOptions(Endpoint):
         return self.ports_of is not None
 
 
-def client_session(options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
+def client_session[T](options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
     """Open a temporary network connection, run `work`, and return its result.
 
     Raises:
@@ -69,7 +64,7 @@ def client_session(options: ClientOptions, work: Callable[[Network], Awaitable[T
     return run_until_signal(_run(options, work))
 
 
-async def _run(options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
+async def _run[T](options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
     async with connect(options) as network:
         return await work(network)
 

@@ -17,8 +17,6 @@ Records are defined by SignedRecord and Record in proto/peer.proto. Any node can
 node can modify it. All fields have size or range limits and are validated before use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -28,7 +26,6 @@ import re
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
@@ -51,10 +48,8 @@ from peer.progress.stage import Stage
 from peer.progress.token_count import MAX_TOKENS
 from peer.system import files, formats, runtime
 from peer.system.tasks import start_service
-
-if TYPE_CHECKING:  # Commands that only read the known nodes do not load gRPC.
-    from peer.net.dht_transport import DhtTransport
-    from peer.net.pipes import Pipe
+lazy from peer.net.dht_transport import DhtTransport
+lazy from peer.net.pipes import Pipe
 
 ENVELOPE = 2
 _ENVELOPE_FIELDS = frozenset(
@@ -102,7 +97,7 @@ def sign_record(member: Member, identity: Identity) -> bytes:
         work=min(claims.work, MAX_TOKENS),
         is_overloaded=claims.is_overloaded,
         alarms=claims.alarms,
-        has_own_data=claims.has_own_data,  # type: ignore[arg-type]  # None leaves the field unset.
+        has_own_data=claims.has_own_data,  # None leaves the field unset.
         **{name: getattr(claims, name) for name in _MEASURES if _is_plausible(name, getattr(claims, name))},
         partners=[partner for partner in claims.partners if PEER_ID.fullmatch(partner)][:MAX_PARTNERS],
     ).SerializeToString()

@@ -11,13 +11,11 @@ partitioned swarm to merge. A joining peer starts with K = 64 and reduces K unti
 large K spreads the load from joining peers across many keys.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Iterable, Sequence
 from statistics import median
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from peer.net.records.liveness import is_fresh
 from peer.net.records.member import Member
@@ -46,13 +44,11 @@ empty, and a single peer could control the median of so few estimates.
 MAX_PER_KEY = 4 * RECORDS_PER_KEY
 """Maximum number of records that are read from one key at a time."""
 
-T = TypeVar("T")
-
 
 class RandomSampler(Protocol):
     """A source of randomness, such as `random.Random`."""
 
-    def sample(self, population: Sequence[T], k: int) -> list[T]:
+    def sample[T](self, population: Sequence[T], k: int) -> list[T]:
         """Return k distinct elements."""
 
 

@@ -4,8 +4,6 @@ Expiry times are Unix timestamps, so a peer with a wrong clock would find nobody
 one node of its join link. No other node has any influence on its time.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator

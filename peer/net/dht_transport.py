@@ -5,8 +5,6 @@ addresses of its sender, and each response carries those of the nodes that it me
 third node are stored separately, so that they cannot displace those that a node has given for itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence

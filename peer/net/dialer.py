@@ -12,8 +12,6 @@ needs. On every route, TLS runs from end to end.
 This is also the only place where addresses from other parties are resolved and checked (`peer.net.address_guard`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import urllib.request

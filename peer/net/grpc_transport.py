@@ -11,8 +11,6 @@ remains intact if an operation times out or the calling task is cancelled. One t
 but concurrent sends or concurrent receives are not allowed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -8,8 +8,6 @@ Every workaround that depends on how hivemind's files are written is in this mod
 fails if a new version of hivemind defeats one of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import importlib
@@ -52,7 +50,8 @@ class _Importer(SourceFileLoader):
         spec = importlib.util.find_spec("hivemind") if name == PACKAGE else PathFinder.find_spec(name, path)
         if spec is None or spec.origin is None:
             return spec
-        return importlib.util.spec_from_file_location(name, spec.origin, loader=cls(name, spec.origin))
+        loader: Any = cls(name, spec.origin)
+        return importlib.util.spec_from_file_location(name, spec.origin, loader=loader)
 
     def exec_module(self, module: ModuleType) -> None:
         namespace = vars(module)
@@ -71,23 +70,11 @@ class _Importer(SourceFileLoader):
                 super().exec_module(module)
                 # Use the shared DHT clock so that nodes with different system clocks can find each other.
                 namespace["get_dht_time"] = dht_time
-            case ".p2p.servicer":
-                super().exec_module(module)
-                namespace["asyncio"] = SimpleNamespace(**vars(asyncio) | {"wait_for": _wait_for})
             case ".dht.traverse":
                 super().exec_module(module)
                 namespace["asyncio"] = _asyncio_with_disposable_tasks()
             case _:
                 super().exec_module(module)
-
-
-async def _wait_for(work: Any, timeout: float | None) -> Any:  # noqa: ASYNC109  hivemind passes it by name
-    """The `asyncio.wait_for` of Python 3.12.
-
-    That of Python 3.11 swallows a cancellation that arrives together with the result, so that a node would never stop.
-    """
-    async with asyncio.timeout(timeout):
-        return await work
 
 
 def _asyncio_with_disposable_tasks() -> SimpleNamespace:
@@ -108,4 +95,6 @@ def _redirect_import(name: str, *args: Any, **kwargs: Any) -> ModuleType:
     """Replacement for `__import__` that redirects imports of `hivemind` to the private copy."""
     if name.partition(".")[0] == "hivemind":
         name = PACKAGE + name.removeprefix("hivemind")
+    elif name == "multiprocessing":  # It is imported only for a lock, which would start a resource tracker process.
+        name = "threading"
     return importlib.__import__(name, *args, **kwargs)

@@ -7,8 +7,6 @@ running even if the parent process is killed.
 Only this module uses hivemind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools
@@ -20,7 +18,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from google.protobuf.message import DecodeError
 
@@ -29,9 +27,7 @@ from peer.net.addresses import KEY_PREFIX, Multiaddr, format_key, format_multiad
 from peer.net.dht_time import DhtClock
 from peer.net.hivemind_import import import_hivemind
 from peer.net.wire.peer_pb2 import CheckInRequest, CheckInResponse
-
-if TYPE_CHECKING:
-    from peer.net.dht_transport import DhtTransport
+lazy from peer.net.dht_transport import DhtTransport
 
 logger = logging.getLogger(__name__)
 

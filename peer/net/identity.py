@@ -19,8 +19,6 @@ Certificates never expire, so an incorrect system clock does not prevent connect
 because the leaf key and the identity key are held by the same process.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re
@@ -70,7 +68,7 @@ class Identity:
             return identity
         except OSError as error:
             raise ConfigError(f"cannot read {path}: {error.strerror}; make it readable, or rename it") from error
-        except (ValueError, TypeError, UnsupportedAlgorithm):
+        except ValueError, TypeError, UnsupportedAlgorithm:
             key = None
         if not isinstance(key, Ed25519PrivateKey):
             loss = "this creates a new identity" if name == FILE_NAME else "existing runs can then no longer be amended"
@@ -115,7 +113,7 @@ def verify(public_key: bytes, payload: bytes, signature: bytes) -> bool:
     """Return whether a signature is valid. A malformed key or signature is treated as invalid."""
     try:
         Ed25519PublicKey.from_public_bytes(public_key).verify(signature, payload)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """The IP addresses of this machine. No function in this module sends a packet."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from ipaddress import ip_address, ip_network

@@ -9,23 +9,18 @@ keys of a run that has an organizer, and up to three bootstrap addresses. The pa
 chat applications, such as line breaks and quotes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
-from typing import TYPE_CHECKING
 
 import base58
 
 from peer.errors import ConfigError
 from peer.net.addresses import Multiaddr, parse_bootstrap, parse_multiaddr
 from peer.net.version_skew import describe_unknown_format
-
-if TYPE_CHECKING:
-    from peer.net.identity import Identity
+lazy from peer.net.identity import Identity
 
 PREFIX = "peerloom:"
 MAX_BOOTSTRAPS = 3
@@ -59,8 +54,6 @@ class JoinLink:
     @property
     def identity(self) -> Identity | None:
         """The only identity that this link admits, or None if the link is not an invitation."""
-        from peer.net.identity import Identity  # Imported lazily because cryptography is slow to load.
-
         if not self.invitation:
             return None
         return Identity(hashlib.sha256(b"peerloom invited identity\0" + bytes.fromhex(self.invitation)).digest())

@@ -5,8 +5,6 @@ are not authenticated, so they are treated only as hints. Peers still authentica
 the DHT are signed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
@@ -52,7 +50,7 @@ class Announcement:
             peer, node = ((properties[name] or b"").decode("ascii") for name in (b"peer", b"node"))
             found = cls(peer, parse_multiaddr(node))
             hosts = parse_peer(peer)[1], found.node.host
-        except (KeyError, ValueError, ConfigError):
+        except KeyError, ValueError, ConfigError:
             return None
         return found if all(map(is_local, hosts)) else None
 

@@ -13,8 +13,6 @@ which it trusts. It therefore has one rate for all of them, and its partners vot
 Rates are in bit/s of messages, and times are in seconds.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass, field

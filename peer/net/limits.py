@@ -1,7 +1,5 @@
 """Limits on the number of incoming streams and on upload and download rates."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -3,8 +3,6 @@
 The members of a swarm find each other again after a node has moved, so only newcomers would otherwise notice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Sequence

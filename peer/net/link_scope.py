@@ -1,7 +1,5 @@
 """Determine from where the addresses of a join link can be reached, and explain that to the user."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from ipaddress import ip_address

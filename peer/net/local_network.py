@@ -4,8 +4,6 @@ A private address is not enough, because VPNs, carriers and container networks u
 uplink. A host that is wrongly taken for remote only gets less bandwidth, so all doubtful cases count as remote.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network

@@ -1,7 +1,5 @@
 """Look up the records of a run under the keys that `peer.net.dht_keys` assigns to them."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Awaitable, Callable, Collection, Sequence
 

@@ -5,8 +5,6 @@ sender's uplink and the receiver's downlink. Packet loss, TCP slow start and the
 No other traffic shares a connection, so frames are not paced, and a peer knows its bandwidth without measuring it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import math

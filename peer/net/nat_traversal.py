@@ -14,8 +14,6 @@ TLS and the layers above it work just as they do on a direct connection. Connect
 costs the relay two handshakes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -157,7 +155,7 @@ class HolePunch:
             if not self._found.done():
                 self._found.set_result(TcpPipe(reader, writer))
                 writer = None  # type: ignore[assignment]  # now owned by the pipe
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             pass
         finally:
             if writer is not None:

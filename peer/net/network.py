@@ -1,7 +1,5 @@
 """Internet implementation of `Network`, which uses a DHT for peer discovery and gRPC for streams."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import zlib

@@ -1,7 +1,5 @@
 """Why a connection has failed, and on which side its user has to look for the cause."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 from peer.errors import Unreachable

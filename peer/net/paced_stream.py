@@ -7,8 +7,6 @@ Reports are hidden from the users of a stream. However, they are processed insid
 calling it while sending frames.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

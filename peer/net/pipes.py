@@ -1,7 +1,5 @@
 """Byte streams over TCP or through a relay, and the loopback ports through which gRPC uses them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -97,7 +95,7 @@ class TcpPipe:
         try:
             async with asyncio.timeout(LINGER_S):
                 await self._writer.wait_closed()
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             self.abort()
 
     def abort(self) -> None:

@@ -1,7 +1,5 @@
 """The port of a home. It is kept between sessions, so that the addresses that other peers have stored remain valid."""
 
-from __future__ import annotations
-
 import socket
 import zlib
 from contextlib import suppress

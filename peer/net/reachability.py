@@ -7,14 +7,12 @@ For each IP version, the first working route is used:
 - "relayed": This peer registers with a few relays, which forward invitations to it (`peer.net.nat_traversal`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from peer.errors import Unreachable, printable
 from peer.net.addresses import ip_version, is_loopback, is_routable, location_of, parse_address, parse_peer
@@ -24,9 +22,7 @@ from peer.net.interfaces import local_hosts
 from peer.net.nat_traversal import NatTraversal
 from peer.system import runtime
 from peer.system.tasks import start_service
-
-if TYPE_CHECKING:
-    from peer.net.upnp import PortMapping
+lazy from peer.net.upnp import PortMapping
 
 CHECK_S, RETRY_S = 600.0, 10.0
 """Seconds between reachability checks: `CHECK_S` if a route is known, `RETRY_S` otherwise."""
@@ -250,8 +246,6 @@ class ReachabilityMonitor:
 
     async def _map_port(self, host: str, create: bool) -> bool:
         """Request or renew a port mapping, and return whether it is new."""
-        from peer.net.upnp import PortMapping
-
         self._mapping = self._mapping or PortMapping(self._transport.port)
         was_mapped = self._mapped
         self._mapped = await self._mapping.renew(host, create)

@@ -17,8 +17,6 @@ takes a key instead of an address, and leads only to a server that has just prov
 the gateway for the caller, so its address must not be more private than the caller's.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -382,7 +380,7 @@ class RelayServer:
         try:
             async with asyncio.timeout(REACH_TIMEOUT_S):
                 other = await opening
-        except (Unreachable, OSError):  # The details would tell the caller about this relay's network.
+        except Unreachable, OSError:  # The details would tell the caller about this relay's network.
             await own.introduce("", "it cannot reach that peer either, so the obstacle is on that peer's side")
             return
         try:

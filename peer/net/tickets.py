@@ -4,8 +4,6 @@ A ticket is valid only for one peer id, which TLS and the signature of a record 
 anyone who sees it.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 

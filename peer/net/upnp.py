@@ -1,7 +1,5 @@
 """Asks the router to forward a port (UPnP). Import this module only when needed, because aiohttp is slow to load."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The protocol version (see "Versions" in docs/protocol.md)."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

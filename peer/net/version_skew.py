@@ -1,7 +1,5 @@
 """Messages that name two incompatible versions, and the command that installs the right one."""
 
-from __future__ import annotations
-
 from peer.net.version import PROTOCOL, Version
 from peer.system.installation import Installation, installer_command
 

@@ -8,8 +8,6 @@ Training without a peer makes the model forget that peer's data. Two rules limit
 The shares add up to the budget, so peers that are never all online together still complete the run.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from dataclasses import dataclass

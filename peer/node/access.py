@@ -1,7 +1,5 @@
 """A peer's own place on the access list: its invitation, and the join link that it may pass on."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

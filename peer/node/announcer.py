@@ -1,7 +1,5 @@
 """What a node tells its user about the course of the run: the start, the link, each round, amendments and the end."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

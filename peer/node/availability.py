@@ -7,8 +7,6 @@ quota    when the month's --quota is used up                   the next month
 gpu      while another process is using the GPU                the GPU has been idle for a while
 """
 
-from __future__ import annotations
-
 import math
 from datetime import datetime, timedelta
 

@@ -4,8 +4,6 @@ The start bounds the progress that members may claim, so a late one would exclud
 compared here. If a round or a count could move the start, a member could talk the organizer into any claim.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The services of a node that need the model, and therefore exist only once the script has created its optimizer."""
 
-from __future__ import annotations
-
 from peer.averaging.averager import Averager
 from peer.membership.member_list import MemberList
 from peer.membership.validation_turns import find_turn

@@ -1,11 +1,9 @@
 """The settings of one peer. Unlike the settings of a `Run`, these may differ between the peers of a swarm."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Annotated, Any, Self
+from typing import Annotated, Any, Self
 
 from pydantic import BeforeValidator, Field
 
@@ -14,10 +12,8 @@ from peer.net.addresses import MAX_PORT, parse_announce, parse_bootstrap
 from peer.net.join_link import JoinLink
 from peer.node.hours import DailyHours
 from peer.system import toml, units
-
-if TYPE_CHECKING:
-    from peer.net.limits import RateLimits
-    from peer.net.network import Endpoint
+lazy from peer.net.limits import RELAY_SHARE, RateLimits
+lazy from peer.net.network import Endpoint
 
 Rate = Annotated[float, BeforeValidator(toml.from_text(units.parse_rate))]
 
@@ -107,8 +103,6 @@ class SwarmConfig:
     @property
     def endpoint(self) -> Endpoint:
         """The listening address and the discovery settings."""
-        from peer.net.network import Endpoint  # Imported lazily because this module is slow to load.
-
         return Endpoint(
             self.bootstrap,
             port=self.port,
@@ -121,6 +115,4 @@ class SwarmConfig:
     @cached_property
     def rate_limits(self) -> RateLimits:
         """The rate limiter for the peer's traffic. It can also be used for other downloads, such as training data."""
-        from peer.net.limits import RELAY_SHARE, RateLimits  # Imported lazily because this module is slow to load.
-
         return RateLimits(self.max_upload, self.max_download, RELAY_SHARE if self.relay else 0.0)

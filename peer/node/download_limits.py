@@ -1,7 +1,5 @@
 """Applies the user's limits to downloads that precede training, such as that of a pretrained model."""
 
-from __future__ import annotations
-
 import logging
 import os
 from contextlib import closing

@@ -5,8 +5,6 @@ fingerprint in its tombstone, so that nobody has to wait for the last peer to se
 decisions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Checks a final model, because peers can also agree on one that training has ruined, or that no disk holds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

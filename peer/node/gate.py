@@ -1,17 +1,14 @@
 """Suspends a peer's work on the event loop while the peer is unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from peer.errors import Refusal
 from peer.system.progress import activity
 from peer.system.tasks import Notifier, run_until
 
-T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 
@@ -58,7 +55,7 @@ class AvailabilityGate:
             self._on_wait(None)
             logger.info("resuming")
 
-    async def run(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def run[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Return the result of `work`, which must not be None. A pause cancels the work, and it is then repeated."""
         while True:
             await self.wait()

@@ -1,7 +1,5 @@
 """Logs what a running peer is doing and what keeps it from working, so that neither has to be guessed."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 See `peer.replica.checkpoints.history`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The hours of the day during which a peer may train, as given by --hours."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

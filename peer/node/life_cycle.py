@@ -11,8 +11,6 @@ The life cycle never changes the model itself. It sends commands to the replica'
 them between two steps (see `peer.node.node`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -4,8 +4,6 @@ A member needs somebody to send it the run's definition, and to tell it that the
 first member has come, only the auxiliary peer can do that. It gets its model from that member.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ The training thread blocks in `Node.wait_for_turn` whenever the life cycle has n
 commands in the replica's queue meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading
@@ -13,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from peer.errors import ConfigError, PeerError
 from peer.events import Stop, TaskInfo
@@ -35,8 +33,6 @@ from peer.system.event_log import EventLog
 from peer.system.gpu_loss import find_gpu_loss
 from peer.system.home import Home
 from peer.system.tasks import run_until
-
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -87,7 +83,7 @@ class Node:
             runtime.wait(self.life.connected)
         return self.life.access.link
 
-    def ask_members(self, ask: Callable[[MemberList], Coroutine[Any, Any, T]]) -> T | None:
+    def ask_members[T](self, ask: Callable[[MemberList], Coroutine[Any, Any, T]]) -> T | None:
         """Block until `ask` has returned on the event loop, once the network is up. Returns None if the peer stops."""
         self.wait_for_link()
         if self.life.stopped.done():

@@ -1,7 +1,5 @@
 """The phases of a node's life cycle."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 TICK_S = 1.0

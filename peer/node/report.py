@@ -4,8 +4,6 @@ Every admitted member may ask. A report holds numbers, ids and reason codes, but
 auxiliary peer, which belongs to the organizer, also describes its machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Authorize incoming streams and dispatch each one based on its first message."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
@@ -70,7 +68,7 @@ class RequestServer:
                 await self._answer(stream, message)
             finally:
                 limiter.leave(stream.peer_id)
-        except (Unreachable, ProtocolError):
+        except Unreachable, ProtocolError:
             pass  # The caller has left or has broken the rules.
         except Exception as error:  # noqa: BLE001  see `ErrorAlarm`
             self._errors.report("a request from another peer", error)

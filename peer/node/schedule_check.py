@@ -1,7 +1,5 @@
 """Warns of a learning rate that depends on this peer's own steps or metrics instead of the progress of the run."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The training thread's side of a peer: inner steps, the ends of rounds, and the script's part of a checkpoint."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import AbstractContextManager

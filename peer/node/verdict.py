@@ -5,8 +5,6 @@ quorum holds, provided that this peer is not cut off (see `peer.membership.quoru
 with that model (see `peer.membership.final_model`).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The waits of a member that has a model, but may not train it yet."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

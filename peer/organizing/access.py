@@ -1,7 +1,5 @@
 """Change who takes part in a run: invite members, appoint servers, and block peers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

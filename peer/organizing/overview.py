@@ -1,7 +1,5 @@
 """Get the report on a run from its peers, and from the home for what they do not say."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from peer.membership.member_list import MemberList

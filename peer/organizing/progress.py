@@ -1,7 +1,5 @@
 """How far a run has come, as the organizer's commands see it from a home and the peers that they reach."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from statistics import median_high, median_low

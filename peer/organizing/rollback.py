@@ -1,7 +1,5 @@
 """Roll a run back to a checkpoint that a server, a member or the organizer's own home holds."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -132,7 +130,7 @@ async def _find_holder(members: MemberList, home: Home, name: str) -> Holder | N
     return first
 
 
-async def _ask_holders(members: MemberList, home: Home) -> AsyncGenerator[Holder, None]:
+async def _ask_holders(members: MemberList, home: Home) -> AsyncGenerator[Holder]:
     """Yield those who have checkpoints: the servers, the members that have trained the most, and a stopped home."""
     own_id = organizer.own_peer_id(home)
     live = [each for each in await members.refresh(voters=True) if is_fresh(each, members.now())]

@@ -1,14 +1,11 @@
 """Reach a run from its organizer's home, and publish amendments."""
 
-from __future__ import annotations
-
 import math
 import os
 import shlex
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from peer.membership import member_list
 from peer.monitoring.status import OFFLINE_STATES, known_bootstraps, read_status
@@ -22,8 +19,7 @@ from peer.run.amendment_store import AmendmentStore
 from peer.run.definition import Run
 from peer.system.home import Home
 from peer.system.progress import activity
-
-T = TypeVar("T")
+lazy from peer.net.client import ClientOptions, client_session
 
 Revise = Callable[[Amendment, Sequence[Member]], Amendment]
 """A function that takes a draft of the next amendment and the connected peers, and returns the amendment to sign."""
@@ -57,14 +53,12 @@ class Session:
         """The multiaddrs through which the run may be reached, including those of its servers."""
         return known_bootstraps(self.home, [*self.bootstraps, *self.open_store().current.access.auxiliary_addresses])
 
-    def connect(self, work: Callable[[Network], Awaitable[T]]) -> T:
+    def connect[T](self, work: Callable[[Network], Awaitable[T]]) -> T:
         """Return the result of `work` on a temporary connection to the run.
 
         Raises:
             ConfigError: If no address is known.
         """
-        from peer.net.client import ClientOptions, client_session  # It loads gRPC, which takes time.
-
         amendment = self.open_store().current
         may_need_invitation = amendment.access.is_invitation_only or not amendment.version
         has_identity = os.path.exists(self.home.identity_key)

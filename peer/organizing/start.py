@@ -1,7 +1,5 @@
 """Start a run on its servers, so that members can join although the organizer's home never trains."""
 
-from __future__ import annotations
-
 import asyncio
 
 from peer.errors import ConfigError, ProtocolError, Unreachable

@@ -1,7 +1,5 @@
 """Change the terms of a run, such as its length and its learning rate."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -4,8 +4,6 @@ A fingerprint is a random linear projection, which preserves distances up to abo
 1984). `peer.replica.fingerprinting` computes it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """How far a peer has come in a run, and how a model relates to the end of its run."""
 
-from __future__ import annotations
-
 from enum import Enum, IntEnum
 
 

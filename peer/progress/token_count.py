@@ -4,8 +4,6 @@ The work in a model is counted by `peer.membership.work_counter`. Speeds only se
 and the forecasts. When models are averaged, each peer is weighted by the square root of its recent speed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from statistics import median_low
 

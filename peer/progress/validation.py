@@ -1,7 +1,5 @@
 """A measurement of the validation loss, and the margin within which two of them count as equal."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 TOLERANCE = 0.05

@@ -11,8 +11,6 @@ An auxiliary peer also stores the model while the members are offline. It cannot
 model if the members that return have measured it as worse (see `peer.statesync.replacement`).
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Sequence

@@ -8,8 +8,6 @@ local update Δ turns the basis Q (p × r) toward the leading left singular vect
 LoRDO (arXiv:2602.04396) keeps its moments in such a basis, and `peer.averaging.projection` exchanges weights in it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import re

@@ -4,8 +4,6 @@ A script that fixes its seed, or does not shuffle, reads the same batches on eve
 peer would, and nothing else shows that. The peers may start at any time, so only the inputs themselves can be compared.
 """
 
-from __future__ import annotations
-
 import warnings
 import zlib
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Makes sure that a model's buffers behave as their roles require (see `peer.replica.buffer_roles`)."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 

@@ -6,8 +6,6 @@ all that exchanges, downloads and checkpoints know of a model, so they need no f
 neither does an auxiliary peer. Peers that choose differently have different names, and therefore different models.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from difflib import get_close_matches

@@ -1,7 +1,5 @@
 """What a replica knows about its model once it takes no more steps: its fingerprint, and whether it is final."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from statistics import median_low
 

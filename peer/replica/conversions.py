@@ -4,8 +4,6 @@ A conversion to another dtype or device gives each parameter new memory, and rep
 calls no hook, so it can only be noticed afterward. `peer.replica.weights_view` does that for the other threads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 

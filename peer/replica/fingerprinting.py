@@ -5,8 +5,6 @@ pass over the model. The signs derive from the tensors' names, and the arithmeti
 result is the same on all peers and devices.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterable, Iterator, Mapping

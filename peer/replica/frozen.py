@@ -4,8 +4,6 @@ A sample costs almost nothing, even for a base model of many gigabytes. It recog
 or that is updated as a whole. Smaller differences are found by the fingerprint at the end of the run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import islice
 

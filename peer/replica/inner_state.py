@@ -1,7 +1,5 @@
 """The state of the inner optimizer, such as Adam's moments, in the form in which a checkpoint stores it."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Mapping
 from copy import deepcopy

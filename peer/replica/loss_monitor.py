@@ -1,7 +1,5 @@
 """Raise alarms when the validation loss rises above its best value, or when the training loss explodes."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable

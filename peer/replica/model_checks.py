@@ -1,7 +1,5 @@
 """Checks that a user's model and optimizer can be trained in a swarm."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Collection, Iterator

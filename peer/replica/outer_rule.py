@@ -13,8 +13,6 @@
   their response to the gradient. A feedback loop therefore makes f as large as the divergence allows.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

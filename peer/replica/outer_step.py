@@ -17,8 +17,6 @@ momentum, which follows the swarm's mean instead of the peer's own noise.
 `peer.replica.outer_rule` chooses A and T.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ PyTorch counts the in-place operations on each tensor. While these counts stay t
 Otherwise, a sample shows whether the values are really others, which they are not if the script has restored them.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

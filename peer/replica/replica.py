@@ -3,8 +3,6 @@
 The replica does not load data, compute losses or perform I/O.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """Track a replica's current round, its progress within that round, and its speed."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

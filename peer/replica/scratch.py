@@ -1,7 +1,5 @@
 """Device memory that is reserved at startup, so that outer steps and deltas cannot run out of memory halfway."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

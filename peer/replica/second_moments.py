@@ -5,8 +5,6 @@ gradient in the output head, so its row would take full-sized steps, and the mod
 that have seen it remember a much larger magnitude. The mean over the whole matrix stands in for that memory.
 """
 
-from __future__ import annotations
-
 import torch
 
 HAS_RARE_ROWS = "has_rare_rows"

@@ -1,7 +1,5 @@
 """A peer's training state, which is stored in checkpoints and partially shared with joining peers."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence

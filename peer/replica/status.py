@@ -1,7 +1,5 @@
 """The snapshot of a replica's progress that threads other than the training thread can read safely."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from peer.net.records.summary import WeightsStatus

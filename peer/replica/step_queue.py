@@ -3,21 +3,16 @@
 The training thread runs the commands between two inner steps, so no copy of the model is needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future
 from threading import Event
-from typing import TypeVar
 
 from peer.errors import Unreachable
 from peer.replica.weights_lock import WeightsLock
 from peer.system import runtime
 from peer.system.profiling import profiled
 from peer.system.signals import defer_interrupt
-
-T = TypeVar("T")
 
 
 class StepQueue:
@@ -44,7 +39,7 @@ class StepQueue:
             self._jobs[key] = job
             self._changed.notify_all()
 
-    def post(self, job: Callable[[], T]) -> Future[T]:
+    def post[T](self, job: Callable[[], T]) -> Future[T]:
         """Queue a job. The job runs even if the returned future is no longer awaited."""
         future: Future[T] = Future()
         future.set_running_or_notify_cancel()
@@ -62,7 +57,7 @@ class StepQueue:
         self.send(future, run)
         return future
 
-    async def run(self, job: Callable[[Callable[[], bool]], T]) -> T:
+    async def run[T](self, job: Callable[[Callable[[], bool]], T]) -> T:
         """Queue a job and await its result.
 
         The job is passed a function that returns True once the caller has been canceled.

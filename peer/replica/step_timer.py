@@ -5,8 +5,6 @@ The duration of one step says little about the speed. The host of a GPU enqueues
 over a window. Only the single longest delay in that window is left out, because it may be a pause that does not recur.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 SPANS = 32

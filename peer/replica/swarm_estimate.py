@@ -1,7 +1,5 @@
 """What the speeds that the other peers report imply for this one: its step size, its pace and the run's forecast."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import replace

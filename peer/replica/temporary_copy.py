@@ -1,7 +1,5 @@
 """Temporary copies of a model, which move to the disk when CPU memory is scarce."""
 
-from __future__ import annotations
-
 import mmap
 import tempfile
 from collections.abc import Mapping

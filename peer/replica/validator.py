@@ -1,7 +1,5 @@
 """Measure the validation loss to monitor training and to check the weights received from other peers."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -10,7 +8,7 @@ from dataclasses import asdict
 from numbers import Real
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -26,9 +24,7 @@ from peer.replica.state import can_overwrite, copy_tensors, is_out_of_memory
 from peer.replica.temporary_copy import temporary_copy
 from peer.system.profiling import profiled
 from peer.system.progress import activity
-
-if TYPE_CHECKING:
-    from peer.replica.replica import Replica
+lazy from peer.replica.replica import Replica
 
 VALIDATION_SHARE = 0.02
 """Maximum fraction of training time spent on periodic validation."""
@@ -216,7 +212,7 @@ class Validator:
         """
         try:
             validation = self.measure(cancelled) if self.dataset else None
-        except (Cancelled, OutOfMemory):
+        except Cancelled, OutOfMemory:
             return False
         if validation is None:
             return False

@@ -5,8 +5,6 @@ lock while they read the weights. The lock is not held during forward and backwa
 GPU, where operations run asynchronously, `SideStream` enforces the same ordering.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from weakref import WeakSet

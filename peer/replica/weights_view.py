@@ -4,8 +4,6 @@ The weights may change between two reads. Such changes are harmless because both
 A script may also convert its model at any time (see `peer.replica.conversions`), which postpones the reads.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ A peer is admitted if it passes two checks:
 An *invitation* is a join link that also contains an identity key, so it admits one peer by construction.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ The signed content and the term `release` have the same form in all protocols, s
 which one the run needs.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -7,8 +7,6 @@ Relays take part too. They enforce the access list, and they are all that an exc
 behind NAT. So do the public nodes, which are all that a returning peer can reach if the others have left to upgrade.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

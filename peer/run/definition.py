@@ -6,8 +6,6 @@ must default to None, and None must preserve the previous behavior, so that the 
 run in each release. Retired fields and former defaults are listed in `peer.system.migrations`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import json

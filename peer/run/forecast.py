@@ -14,8 +14,6 @@ first place.
 The constants are fitted to runs of small models. See "The forecast" in docs/results.md for the errors.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import astuple, dataclass, replace

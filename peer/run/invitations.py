@@ -1,7 +1,5 @@
 """Issue personal invitations. `peer.run.access` explains how they admit a peer."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Sequence

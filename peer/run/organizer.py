@@ -1,14 +1,11 @@
 """Create runs, draft amendments, and sign them with the organizer's key (HOME/organizer.key)."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TypeVar
 
 from peer.errors import ConfigError, suggest
 from peer.net.identity import Identity
@@ -34,8 +31,6 @@ from peer.system import files, runtime
 from peer.system.home import Home
 from peer.system.units import quantity
 
-RunT = TypeVar("RunT", bound=Run)
-
 PLACEHOLDER_VERSION = 1
 """Version of the amendment that a restored home uses until a peer sends the real one, which is always newer."""
 
@@ -48,7 +43,7 @@ SHORT_ID = 8
 logger = logging.getLogger(__name__)
 
 
-def create_run(run: RunT, home: str | os.PathLike[str], invitation_only: bool = False) -> RunT:
+def create_run[RunT: Run](run: RunT, home: str | os.PathLike[str], invitation_only: bool = False) -> RunT:
     """Sign a run with the organizer key that is stored in `home`.
 
     The organizer can then manage the run with `peer run invite`, `block`, `amend` and `rollback`. Repeated calls with
@@ -113,7 +108,7 @@ def _explain_keys(home: Home) -> None:
             )
 
 
-def start_or_resume(run: RunT, home: Home, invitation_only: bool) -> RunT:
+def start_or_resume[RunT: Run](run: RunT, home: Home, invitation_only: bool) -> RunT:
     """Return the run that a home trains when its user has defined `run`.
 
     A new home becomes the organizer of an unsigned run. A home that already has a run with the same definition resumes

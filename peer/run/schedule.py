@@ -4,8 +4,6 @@ The learning rate depends on the fractional round rather than the number of inne
 follow the same schedule.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import Annotated, Literal

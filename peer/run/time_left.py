@@ -1,7 +1,5 @@
 """How far a run has come and how fast it advances, from which its end is estimated."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

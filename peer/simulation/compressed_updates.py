@@ -3,8 +3,6 @@
 Updates are flat vectors that are stacked into a tensor of shape (peers, parameters). Message sizes include the scales.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -17,8 +17,6 @@ See `Settings` for the other keys of a run. Paths are relative to the grid file.
 `Experiment`, which specifies the manifest, the algorithm, the network model and the churn model.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

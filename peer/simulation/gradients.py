@@ -1,7 +1,5 @@
 """Losses and gradients of several copies of a small language model, computed with little Python overhead."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack

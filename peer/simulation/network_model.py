@@ -6,8 +6,6 @@ start, headers, jitter, shared bottlenecks and concurrent transfers are not mode
 Peers are numbered from 0 in the code, and from 1 in files and messages.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from bisect import bisect_right
@@ -309,7 +307,7 @@ def _change(words: list[str], peers: int) -> Change:
     try:
         seconds, peer, word = words
         change = Change(float(seconds), int(peer) - 1, _WORDS[word])
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         raise ConfigError(f"'{' '.join(words)[:60]}' is invalid; expected a line such as '60 2 leave'") from None
     if not 0 <= change.at_s < math.inf:
         raise ConfigError(f"{seconds} is not a valid time; expected a non-negative number of seconds")

@@ -1,19 +1,17 @@
 """Plots of validation loss, divergence and speed-up."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean, median
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
+
+lazy from matplotlib.figure import Figure
+lazy from matplotlib.ticker import EngFormatter
 
 from peer.errors import ConfigError
 from peer.simulation.results import Point, Row, speedup_curves
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 
 @dataclass(frozen=True)
@@ -77,8 +75,6 @@ def draw(series: Mapping[str, Sequence[Point]], folder: Path, rows: Sequence[Row
 
 
 def _speedup_figure(speedups: Mapping[str, float]) -> Figure:
-    from matplotlib.figure import Figure
-
     picture = Figure(figsize=(8, 1.2 + 0.27 * len(speedups)), layout="constrained")
     axes = picture.add_subplot(xlabel="simulated speed-up over one peer at equal validation loss", xmargin=0.1)
     bars = axes.barh([label.replace("$", r"\$") for label in speedups], list(speedups.values()))
@@ -90,8 +86,6 @@ def _speedup_figure(speedups: Mapping[str, float]) -> Figure:
 
 def scaling_figure(curves: Sequence[Sequence[Row]]) -> Figure:
     """Return a plot of the speed-up against the number of peers. Dotted lines show the forecast."""
-    from matplotlib.figure import Figure
-
     picture = Figure(figsize=(7, 4.4), layout="constrained")
     axes = picture.add_subplot(
         title=f"{curves[0][0].model_bytes // 4:,} parameters",
@@ -115,9 +109,6 @@ def scaling_figure(curves: Sequence[Sequence[Row]]) -> Figure:
 
 def figure(chart: Chart, series: Mapping[str, Sequence[Point]]) -> Figure:
     """Return a plot with one line per series. Zeros are omitted on a logarithmic axis."""
-    from matplotlib.figure import Figure  # slow import
-    from matplotlib.ticker import EngFormatter
-
     picture = Figure(figsize=(9, max(4.8, 0.25 * len(series))), layout="constrained")
     axes = picture.add_subplot(xlabel=chart.x_label, ylabel=chart.y_label)
     shown = []

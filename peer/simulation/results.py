@@ -1,7 +1,5 @@
 """Serialization and comparison of simulation results."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Utilities for running a single simulation in the current process, or a grid of simulations in a process pool."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math
@@ -13,7 +11,6 @@ from concurrent.futures import FIRST_COMPLETED, wait
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from itertools import chain
-from operator import mul
 from pathlib import Path
 from statistics import fmean
 from typing import Any, Self
@@ -177,7 +174,7 @@ class Simulation:
             optimizer_bytes=max((replica.optimizer_bytes for replica in self.algorithm.replicas.values()), default=0),
             tokens=sum(peer.tokens for peer in peers),
             sweeps=8 * last.bytes / self._sweep_bits,
-            max_speedup=sum(map(mul, speeds, self._online_shares)) / max(speeds),
+            max_speedup=math.sumprod(speeds, self._online_shares) / max(speeds),
             is_complete=self.over,
         )
 

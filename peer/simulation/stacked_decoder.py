@@ -7,8 +7,6 @@ are written out, which takes far fewer operators than autograd does.
 Each layer returns its output and a `Backward` function, which stores the gradients of the layer's parameters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ its mean update arrives one period late. Each peer then adds its progress of tha
 in CoCoD-SGD (arXiv:1906.12043), so that every step enters exactly one update.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import torch

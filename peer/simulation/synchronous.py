@@ -12,8 +12,6 @@ Methods that average over all peers use the auxiliary peers of the links, if the
 `peer.simulation.streaming` has the outer step of Streaming DiLoCo.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The models and the data of simulated peers, which all algorithms share."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterator, Sequence

@@ -16,8 +16,6 @@ Example:
     ```
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools
@@ -28,15 +26,13 @@ from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, copy_context
 from functools import partial
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 import torch
 from greenlet import getcurrent, greenlet
 
 from peer.system import runtime
 from peer.system.runtime import Runtime
-
-T = TypeVar("T")
 
 EPOCH_S = 1_800_000_000.0
 """The Unix time at which every simulation starts."""
@@ -46,7 +42,7 @@ class Deadlock(RuntimeError):
     """Raised if every task and thread is waiting, and no timer is left to wake any of them."""
 
 
-def run_virtual(main: Coroutine[Any, Any, T], seed: int = 0) -> T:
+def run_virtual[T](main: Coroutine[Any, Any, T], seed: int = 0) -> T:
     """Run a coroutine on a virtual clock, like `asyncio.run`.
 
     Raises:
@@ -65,7 +61,7 @@ class VirtualRunner:
         self._runner = asyncio.Runner(loop_factory=lambda: self.loop)
         self._context = VirtualProcess("main", self.loop).context
 
-    def run(self, main: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, main: Coroutine[Any, Any, T]) -> T:
         """Run all processes until `main` is complete, and return its result."""
         return self._runner.run(main, context=self._context)
 
@@ -107,11 +103,11 @@ class VirtualProcess(Runtime):
         self.context = copy_context()
         self.context.run(runtime.CURRENT.set, self)
 
-    def start_task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start_task[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine in this process."""
         return self.loop.create_task(work, context=self.context.copy())
 
-    def start_thread(self, work: Callable[[], T]) -> asyncio.Future[T]:
+    def start_thread[T](self, work: Callable[[], T]) -> asyncio.Future[T]:
         """Run blocking code in this process."""
         return asyncio.wrap_future(self.executor(self.name).submit(work), loop=self.loop)
 
@@ -227,7 +223,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     call_soon_threadsafe = call_soon  # type: ignore[assignment]
 
-    def run_in_executor(self, executor: Any, function: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
+    def run_in_executor[T](self, executor: Any, function: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         process = runtime.current()
         assert isinstance(process, VirtualProcess)
 
@@ -379,7 +375,7 @@ class _Condition:
             self._owner = None
             _wake_all(self._acquiring)
 
-    def wait_for(self, predicate: Callable[[], T], timeout: float | None = None) -> T:
+    def wait_for[T](self, predicate: Callable[[], T], timeout: float | None = None) -> T:
         end_s = None if timeout is None else runtime.monotonic() + timeout
         while not (result := predicate()) and (end_s is None or runtime.monotonic() < end_s - 1e-9):
             self._wait(end_s)
@@ -414,7 +410,7 @@ class _Executor(Executor):
         self._name = name
         self._jobs: list[tuple[Future[Any], Callable[[], Any]]] = []
 
-    def submit(self, function: Callable[..., T], /, *args: Any, **options: Any) -> Future[T]:
+    def submit[T](self, function: Callable[..., T], /, *args: Any, **options: Any) -> Future[T]:
         future: Future[T] = Future()
         if not self._jobs:
             VirtualThread(self._process, self._name, self._run_jobs)

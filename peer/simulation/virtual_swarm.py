@@ -9,8 +9,6 @@ catches up and finishes as it would on the internet. The simulation only provide
 Only inner steps and transfers take time. Encoding, validation, checkpoints and DHT lookups do not.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -19,7 +17,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
-from typing import TypeVar
 
 from peer.auxiliary import mix
 from peer.averaging.averager import Averager
@@ -47,8 +44,6 @@ from peer.swarm import Swarm
 from peer.system import runtime
 from peer.system.files import find_memory_folder, scratch_folder
 from peer.system.home import Home
-
-T = TypeVar("T")
 
 VALIDATION_TOKENS = 1024
 """Size of the validation set that each peer uses for its own decisions."""
@@ -108,7 +103,7 @@ class VirtualSwarm:
         """The replicas of the peers that have joined at least once, keyed by index."""
         return {peer.index: peer.replica for peer in self.peers if peer.has_joined}
 
-    def inspect(self, function: Callable[[], T]) -> T:
+    def inspect[T](self, function: Callable[[], T]) -> T:
         """Call a function that reads the peers' clocks, which would otherwise give it the time of the host."""
         return self.create_process("observer").context.run(function)
 

@@ -5,8 +5,6 @@ a voter's state summary. The summaries in the DHT are not enough, because a reco
 to a dead peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

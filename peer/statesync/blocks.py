@@ -6,8 +6,6 @@ take less than two bytes together. All other tensors are sent as float32. The in
 because it is rebuilt within a few steps (see also `peer.replica.second_moments`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property

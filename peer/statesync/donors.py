@@ -1,7 +1,5 @@
 """The order in which the holders of a model are asked for it, and the backoff from those whose state was rejected."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable
 from statistics import median, median_high

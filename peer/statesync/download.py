@@ -3,8 +3,6 @@
 Each donor is asked for the next block that nobody else has been asked for, so faster donors send more blocks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """Download a model from several of its holders at once, and keep the partial download in the home folder."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterator, Sequence

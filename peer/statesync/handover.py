@@ -4,8 +4,6 @@ The organizer cannot be dialed, so it opens the stream with a `RunOffer`, and th
 on that stream. It verifies them as any joiner does (see `run_config`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 from collections.abc import Awaitable, Callable

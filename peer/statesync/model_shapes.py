@@ -1,7 +1,5 @@
 """Learn the names and shapes of a run's tensors from its members, for a peer that does not have the model's code."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

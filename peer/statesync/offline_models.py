@@ -1,7 +1,5 @@
 """Finds a model with more work that a member has taken offline. A peer is warned of it, and does not end the run."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Collection, Sequence

@@ -6,8 +6,6 @@ The error of an element is at most half of its group's scale, and zero stays zer
 scales, followed by one bit plane per bit of the codes, starting with the least significant bit.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

@@ -10,8 +10,6 @@ Counts are believed. If a member lies, the organizer blocks it and rolls the run
 See "Replacing state" in docs/protocol.md.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from enum import StrEnum
 from typing import NamedTuple

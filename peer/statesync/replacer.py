@@ -8,8 +8,6 @@
 | Other peers are ahead | `consider` | a download, if `peer.statesync.replacement` accepts it |
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

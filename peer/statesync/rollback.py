@@ -1,7 +1,5 @@
 """Find the checkpoint of a rollback in a home. Whoever holds it loads it, and its weights spread from there."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

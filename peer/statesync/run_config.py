@@ -5,8 +5,6 @@ is one, and attachments such as a tokenizer. Every peer serves it to the callers
 verifies each file before using it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import hashlib
@@ -20,7 +18,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import mode
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 from peer.errors import ConfigError, ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import require_compatible
@@ -67,9 +65,6 @@ _NOT_SERVED = Refusal("run", "the run's manifest does not let peers serve this f
 
 logger = logging.getLogger(__name__)
 
-RunT = TypeVar("RunT", bound=Run)
-T = TypeVar("T")
-
 
 class RunConfigServer:
     """Serves the run's definition."""
@@ -112,7 +107,7 @@ class RunConfigServer:
         return io.BytesIO(self._definition.get(name, b""))
 
 
-async def fetch_run_config(
+async def fetch_run_config[RunT: Run](
     network: Network, link: JoinLink, kind: type[RunT], folder: Path, search_s: float = SEARCH_S, waits: bool = False
 ) -> RunT:
     """Download the definition of a run, trying its peers one at a time.
@@ -170,7 +165,7 @@ async def _wait_for_member(network: Network, link: JoinLink) -> None:
             await asyncio.sleep(min(attempt * POLL_S, MAX_POLL_S))
 
 
-async def _ask_peers(
+async def _ask_peers[T](
     network: Network, link: JoinLink, what: str, ask: Callable[[Member], Awaitable[T]], search_s: float
 ) -> T:
     """Call `ask` on randomly chosen peers until a call succeeds.
@@ -219,7 +214,7 @@ async def _find_peers(network: Network, link: JoinLink) -> list[Member]:
     return found
 
 
-async def read_definition(fetch: FetchFile, run_id: str, kind: type[RunT], folder: Path) -> RunT:
+async def read_definition[RunT: Run](fetch: FetchFile, run_id: str, kind: type[RunT], folder: Path) -> RunT:
     """Download and verify the run definition served by a peer.
 
     Raises:

@@ -8,8 +8,6 @@ the run has ended, they are served from the live state instead, because a joiner
 the final model.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

@@ -4,8 +4,6 @@ The file begins with one fixed-size entry per block, which holds the block's sou
 follows. Nothing is flushed to disk explicitly: a block whose checksum does not match is simply missing.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

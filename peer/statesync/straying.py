@@ -1,7 +1,5 @@
 """Keeps a peer that is too far from its partners from downloading again and again for the same cause."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

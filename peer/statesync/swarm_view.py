@@ -1,7 +1,5 @@
 """What a peer knows about the models in its swarm: who holds which one, and how much work it has."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property

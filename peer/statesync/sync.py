@@ -7,8 +7,6 @@ A peer that is behind leaves the swarm until it has caught up, because its steps
 failed, it keeps training during further downloads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

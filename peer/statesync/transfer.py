@@ -1,7 +1,5 @@
 """What the transfers of states and of files have in common: a checked request, and data that is sent in fragments."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from peer.errors import ProtocolError, Refusal, refusal_from_peer

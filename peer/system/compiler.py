@@ -3,8 +3,6 @@
 install.sh runs this module before anything else is installed, and it prints a warning if one is due.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

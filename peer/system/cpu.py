@@ -10,8 +10,6 @@ avoid this overhead, freed memory is kept in a single arena until `release_freed
 only to glibc.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os
@@ -23,6 +21,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache
 from typing import Any
+
+lazy import torch
 
 from peer.system.siblings import Membership, find_siblings
 from peer.system.subprocesses import core_count
@@ -43,8 +43,6 @@ def lower_priority() -> None:
 
 def use_one_executor_thread(loop: asyncio.AbstractEventLoop) -> None:
     """Limit torch to one core in the worker threads used by `asyncio.to_thread`."""
-    import torch
-
     pool = ThreadPoolExecutor(thread_name_prefix="background", initializer=torch.set_num_threads, initargs=(1,))
     loop.set_default_executor(pool)
 
@@ -135,6 +133,6 @@ def _glibc() -> Any:
     """Return a handle to the C library, or None if the library is not glibc."""
     try:
         library = ctypes.CDLL(None)
-    except (OSError, TypeError):  # `TypeError` is raised on Windows.
+    except OSError, TypeError:  # `TypeError` is raised on Windows.
         return None
     return library if hasattr(library, "gnu_get_libc_version") else None

@@ -1,11 +1,13 @@
 """A minimal D-Bus client, for the services that put a Linux machine to sleep."""
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from contextlib import suppress
 from typing import Any, NamedTuple
+
+lazy from jeepney import DBusAddress, DBusErrorResponse, HeaderFields, MatchRule, MessageFlag, new_method_call
+lazy from jeepney.io.blocking import open_dbus_connection
+lazy from jeepney.wrappers import unwrap_msg
 
 from peer.errors import Unreachable
 
@@ -34,8 +36,6 @@ class Bus:
         address = os.environ.get(f"DBUS_{kind.upper()}_BUS_ADDRESS") or f"unix:path={socket}" * os.path.exists(socket)
         if not address.startswith("unix:"):
             raise Unreachable(f"there is no {kind} bus")
-        from jeepney.io.blocking import open_dbus_connection
-
         try:
             self._connection = open_dbus_connection(address, enable_fds=True, auth_timeout=TIMEOUT_S)
         except (OSError, RuntimeError, ValueError) as error:
@@ -52,9 +52,6 @@ class Bus:
         Raises:
             Unreachable: If the service is missing, does not answer or refuses.
         """
-        from jeepney import DBusAddress, DBusErrorResponse, MessageFlag, new_method_call
-        from jeepney.wrappers import unwrap_msg
-
         message = new_method_call(
             DBusAddress(service.path, service.name, service.interface), method, signature, arguments
         )
@@ -76,8 +73,6 @@ class Bus:
 
     def subscribe(self, service: Service, signal: str) -> None:
         """Receive a signal of a service from now on. The bus delivers no broadcasts of other senders."""
-        from jeepney import MatchRule
-
         rule = {"type": "signal", "interface": service.interface, "member": signal}
         self._connection.filter(MatchRule(**rule), queue=self._signals)
         self.call(_BUS, "AddMatch", "s", MatchRule(sender=service.name, **rule).serialise())
@@ -88,8 +83,6 @@ class Bus:
         Raises:
             Unreachable: If the connection is lost.
         """
-        from jeepney import HeaderFields
-
         try:
             with suppress(TimeoutError):
                 message = self._connection.recv_until_filtered(self._signals, timeout=timeout_s)

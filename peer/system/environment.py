@@ -4,8 +4,6 @@ A start records them in the home. Of a token or a password, it records only the 
 on shared drives.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

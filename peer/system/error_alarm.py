@@ -3,8 +3,6 @@
 Such an exception must not fail the peer, because another peer may be able to provoke it.
 """
 
-from __future__ import annotations
-
 import logging
 
 from peer.events import Alarm

@@ -5,8 +5,6 @@ rounds and alarms, are kept for months. Snapshots summarize the events before th
 does not depend on the size of the log.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

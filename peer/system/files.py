@@ -1,7 +1,5 @@
 """Utilities for atomic writes, disk error handling, and validation of values read from files."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import hashlib
@@ -16,6 +14,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
+
+lazy from safetensors import SafetensorError
 
 from peer.errors import ConfigError
 from peer.system.units import size
@@ -108,9 +108,6 @@ def write_atomically(path: Path, data: bytes, lasting: bool = True, private: boo
 @contextmanager
 def system_errors(path: Path) -> Iterator[None]:
     """Context manager that converts a safetensors write error to an `OSError` with the original error code."""
-    # Imported lazily because safetensors loads NumPy, which a bootstrap node does not need.
-    from safetensors import SafetensorError
-
     try:
         yield
     except SafetensorError as error:

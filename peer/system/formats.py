@@ -6,8 +6,6 @@ home of a running peer is never changed by it. The holder of a home's lock also 
 `peer.system.migrations`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Iterator, Mapping

@@ -4,8 +4,6 @@ Such an error is sticky: every later call of CUDA repeats it, the GPU's memory i
 the GPU again. It can appear in any operation and with any message, so it is recognized by asking the GPU once more.
 """
 
-from __future__ import annotations
-
 import torch
 
 from peer.errors import GpuLost

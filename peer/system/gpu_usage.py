@@ -9,8 +9,6 @@ programs of Windows.
 peerloom's own processes recognize each other by `peer.system.siblings`, however they were started.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import suppress
 from statistics import fmean
@@ -83,7 +81,7 @@ class GpuUsage:
     def _busy(self, since_us: int) -> list[int]:
         try:
             samples = self._nvml.nvmlDeviceGetProcessUtilization(self._handle, since_us)
-        except (self._nvml.NVMLError_NotSupported, self._nvml.NVMLError_NoPermission):
+        except self._nvml.NVMLError_NotSupported, self._nvml.NVMLError_NoPermission:
             return self._busy_on_cpu()
         percents: dict[int, list[int]] = {}
         for sample in samples:
@@ -99,7 +97,7 @@ class GpuUsage:
         try:
             clock = self._nvml.nvmlDeviceGetClockInfo(self._handle, self._nvml.NVML_CLOCK_SM)
             return float(clock / self._nvml.nvmlDeviceGetMaxClockInfo(self._handle, self._nvml.NVML_CLOCK_SM))
-        except (self._nvml.NVMLError, ZeroDivisionError):
+        except self._nvml.NVMLError, ZeroDivisionError:
             return 1.0
 
     def _busy_on_cpu(self) -> list[int]:
@@ -132,7 +130,7 @@ def open_gpu(device: str) -> GpuUsage | None:
     try:
         uuid = str(torch.cuda.get_device_properties(device).uuid)
         return GpuUsage(pynvml, uuid)
-    except (pynvml.NVMLError, AttributeError):
+    except pynvml.NVMLError, AttributeError:
         # The driver or the GPU may be missing, and AMD builds of torch do not provide the `uuid` attribute.
         return None
 

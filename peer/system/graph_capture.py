@@ -5,8 +5,6 @@ declare that it has nothing to do with the captures of others, as the watchdog o
 has no Python function for this, so NVIDIA's driver is called directly.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -31,5 +29,5 @@ def ignoring_other_captures() -> Iterator[None]:
 def _find_driver_function() -> Callable[[object], object]:
     try:
         return ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return lambda mode: None

@@ -1,7 +1,5 @@
 """A peer's home folder: the paths of its files, and its pause flag. `peer.system.lease` locks it."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import tempfile
@@ -165,7 +163,7 @@ class Home:
         """Return the address written by a bootstrap node, or an empty string if there is none."""
         try:
             return self.address.read_text().strip()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return ""
 
     def write_link(self, link: str) -> None:

@@ -4,8 +4,6 @@ The right command depends on how peerloom was installed: by install.sh, or into 
 not have pip. peerloom has no public repository or package yet, so it is installed from a copy of its source code.
 """
 
-from __future__ import annotations
-
 import importlib.machinery
 import importlib.util
 import re
@@ -59,7 +57,7 @@ class Installation:
         return _name_source(f"{self.pip_install} .", release)
 
     def torch_command(self, version: str, build: str) -> str:
-        """Return the command that switches to another build of torch, such as "cu126"."""
+        """Return the command that switches to another build of torch, such as "cu132"."""
         if self.is_managed:
             return installer_command("--torch", build)
         return f"{self.pip_install} torch=={version}+{build} --index-url https://download.pytorch.org/whl/{build}"

@@ -4,8 +4,6 @@ The lock is a `flock`, which the kernel releases when its holder dies. Many clus
 one host, so the lock file also names the holder's host, and other hosts treat it as a lease that the holder renews.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import logging
@@ -232,7 +230,7 @@ class Lease:
             with open(self._path, "rb", buffering=0) as file:
                 is_same_file = os.path.samestat(self._lock.stat, os.fstat(file.fileno()))
                 return not is_same_file or file.read() != self._lock.content
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return True
         except OSError:
             # This may be a transient disk error.

@@ -1,7 +1,5 @@
 """The amount of CPU memory that this process can use."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator
 from contextlib import suppress

@@ -4,10 +4,13 @@ A conversion is a pure function from one version of a file to the next. It uses 
 have changed by the time that it runs, and is never edited once it has been released.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any
+
+lazy from google.protobuf import message_factory
+lazy from google.protobuf.descriptor_pb2 import FileDescriptorProto
+lazy from google.protobuf.json_format import ParseDict
+lazy from google.protobuf.message import DecodeError
 
 # ---------------------------------------------------------------- definitions of runs
 
@@ -87,7 +90,7 @@ def _convert_extra(tree: dict[str, Any], has_projections: bool) -> dict[str, Any
             name: {"summary": _convert_summary(summary, has_projections), "presence": presence}
             for name, (summary, presence) in voters.items()
         }
-        converted = {"absent": {"list": []}} | quorum | {"known": _encode_tree(known)}
+        converted: dict[str, Any] = {"absent": {"list": []}} | quorum | {"known": _encode_tree(known)}
         extra["peer.quorum"] = {"dict": list(map(list, converted.items()))}
     return {"dict": list(map(list, extra.items()))}
 
@@ -193,8 +196,6 @@ _SCHEMA = {
 
 def _parse(name: str, data: bytes) -> Any:
     """Parse a message of `_SCHEMA`, or raise `ValueError`."""
-    from google.protobuf.message import DecodeError  # Imported lazily because most homes never need it.
-
     try:
         return _message_types()[name].FromString(data)
     except DecodeError as error:
@@ -203,10 +204,6 @@ def _parse(name: str, data: bytes) -> Any:
 
 @functools.cache
 def _message_types() -> dict[str, Any]:
-    from google.protobuf import message_factory
-    from google.protobuf.descriptor_pb2 import FileDescriptorProto
-    from google.protobuf.json_format import ParseDict
-
     def describe(number: int, declaration: str) -> dict[str, Any]:
         *repeated, kind, name = declaration.split()
         typed = {"type": "TYPE_MESSAGE", "type_name": kind} if kind in _SCHEMA else {"type": f"TYPE_{kind.upper()}"}

@@ -1,7 +1,5 @@
 """Named ranges that show in a `torch.profiler` trace what peerloom runs on the training thread."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 

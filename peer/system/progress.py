@@ -4,8 +4,6 @@
 output is not a terminal. A line is marked as progress by logging it with `log_progress`.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import logging

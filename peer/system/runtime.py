@@ -5,8 +5,6 @@ The library never calls `time`, `random` or `threading` for anything that affect
 operating system. `peer.simulation.virtual_runtime` provides a virtual clock on which a swarm replays from a seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import selectors
@@ -18,9 +16,7 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from datetime import datetime
-from typing import Any, Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Protocol
 
 CLOSE_TIMEOUT_S = 30.0
 
@@ -32,7 +28,7 @@ class Condition(Protocol):
 
     def __exit__(self, kind: Any, error: Any, traceback: Any, /) -> None: ...
 
-    def wait_for(self, predicate: Callable[[], T], timeout: float | None = None) -> T:
+    def wait_for[T](self, predicate: Callable[[], T], timeout: float | None = None) -> T:
         """Release the lock until `predicate` is true or the timeout expires, and return the predicate's last value."""
 
     def notify_all(self) -> None:
@@ -131,7 +127,7 @@ def rng() -> random.Random:
     return current().rng
 
 
-def wait(future: Future[T]) -> T:
+def wait[T](future: Future[T]) -> T:
     """Block until a future is done, and return its result or raise its exception."""
     changed = current().condition()
 
@@ -145,7 +141,7 @@ def wait(future: Future[T]) -> T:
     return future.result()
 
 
-def run_in_thread(name: str, work: Callable[[], T]) -> asyncio.Future[T]:
+def run_in_thread[T](name: str, work: Callable[[], T]) -> asyncio.Future[T]:
     """Run `work` in a new thread that inherits the caller's torch thread count.
 
     The thread does not block the shutdown of the event loop.

@@ -4,8 +4,6 @@ The parent calls a `Sandbox`, and the child's module calls `serve`. They exchang
 The kernel enforces the limits, so they also hold inside a single operation such as ``10 ** 10 ** 10``.
 """
 
-from __future__ import annotations
-
 import atexit
 import json
 import os

@@ -4,8 +4,6 @@ A membership in a group is the name of an abstract Unix socket, which accepts no
 visible to all users and cannot outlive its process. Only Linux has such sockets; elsewhere, all groups are empty.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

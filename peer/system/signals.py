@@ -1,7 +1,5 @@
 """Utilities for handling shutdown signals and for exiting the process without joining threads."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys
@@ -11,10 +9,8 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import FrameType
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 from weakref import WeakSet
-
-T = TypeVar("T")
 
 WARNING_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 """Signals with which a scheduler such as Slurm announces that a job is about to end."""
@@ -125,7 +121,7 @@ def on_shutdown_signal(leave: Callable[[], object]) -> Iterator[None]:
         yield
 
 
-def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
+def run_until_signal[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine in a new event loop. A shutdown signal cancels the coroutine and raises KeyboardInterrupt."""
     import asyncio
 
@@ -286,7 +282,7 @@ def exit_process(status: int) -> NoReturn:
 def _exit_now(status: int) -> NoReturn:
     """Like `os._exit`, but remove the named semaphores of multiprocessing, whose leak would print a warning.
 
-    The locks of hivemind and tqdm are such semaphores on macOS and from Python 3.14 on.
+    The lock of tqdm is such a semaphore.
     """
     with suppress(KeyError, AttributeError):  # The module may not be loaded, or its private function may be gone.
         sys.modules["multiprocessing.util"]._run_finalizers(0)

@@ -14,8 +14,6 @@ The kernel closes all of these when the process dies. None of them keeps the scr
 From systemd 257 on, GNOME's flag "suspend" can do the same, so it is set only while the owner is away.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

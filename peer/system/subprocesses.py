@@ -3,8 +3,6 @@
 Child processes exit when their parent exits, even if the parent is killed.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

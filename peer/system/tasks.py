@@ -1,14 +1,10 @@
 """Structured concurrency for asyncio: no task outlives the block that started it, and no exception is dropped."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager, nullcontext, suppress
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +35,7 @@ async def background(*work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
             task.cancel()
 
 
-async def run_until(event: asyncio.Event, work: Coroutine[Any, Any, T]) -> T | None:
+async def run_until[T](event: asyncio.Event, work: Coroutine[Any, Any, T]) -> T | None:
     """Return the result of `work`, or cancel it, await its cleanup and return None if `event` is set first."""
     async with task_group() as group:
         task = group.create_task(work)
@@ -49,7 +45,7 @@ async def run_until(event: asyncio.Event, work: Coroutine[Any, Any, T]) -> T | N
     return None if task.cancelled() else task.result()
 
 
-async def run_to_completion(work: Coroutine[Any, Any, T]) -> T:
+async def run_to_completion[T](work: Coroutine[Any, Any, T]) -> T:
     """Await `work`. If the caller is cancelled, the cancellation takes effect only after `work` has completed."""
     task = asyncio.create_task(work)
     cancellation: asyncio.CancelledError | None = None
@@ -110,17 +106,7 @@ class Notifier:
 
     async def wait_for(self, predicate: Callable[[], object], timeout_s: float | None = None) -> None:
         """Wait until `predicate` is true, but at most `timeout_s` seconds. It is checked after each change."""
-        task = asyncio.current_task()
-        assert task is not None
-        cancellations = task.cancelling()
-        timeout = asyncio.timeout(timeout_s)
-        try:
-            async with timeout:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
                 while not predicate():
                     await self._event.wait()
-        except TimeoutError:
-            pass
-        except asyncio.CancelledError:
-            # Debian 12 has Python 3.11.2, where a timeout raises this error if the task has been cancelled before.
-            if not timeout.expired() or task.cancelling() > cancellations:
-                raise

@@ -3,8 +3,6 @@
 Validation errors are raised as `ConfigError` and include the key, the invalid value and the allowed values.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 import re
@@ -13,17 +11,14 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import fields
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, get_args, get_type_hints
+from typing import Any, get_args, get_type_hints
+
+lazy import tomlkit
+lazy from pydantic import ConfigDict, TypeAdapter, ValidationError
+lazy from pydantic_core import ErrorDetails
 
 from peer.errors import ConfigError
 from peer.system.files import MAX_LEVELS, check_bounds
-
-if TYPE_CHECKING:
-    from pydantic import ConfigDict, TypeAdapter
-    from pydantic_core import ErrorDetails
-
-
-T = TypeVar("T")
 
 CHECKED: ConfigDict = {"extra": "forbid", "allow_inf_nan": False, "revalidate_instances": "always"}
 """Pydantic configuration for dataclasses passed to `validate`. It also applies to nested dataclasses."""
@@ -87,7 +82,7 @@ def merge(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
     return {**below, **above, **both}
 
 
-def validate(kind: type[T], values: object) -> T:
+def validate[T](kind: type[T], values: object) -> T:
     """Validate `values` and convert them to a dataclass of type `kind`.
 
     `values` can be a parsed table or an existing instance of `kind`.
@@ -95,9 +90,6 @@ def validate(kind: type[T], values: object) -> T:
     Raises:
         ConfigError: If a value is invalid. Only the first invalid value is reported.
     """
-    # Imported lazily because pydantic is slow to load and is not needed by every command.
-    from pydantic import ValidationError
-
     try:
         found: T = _adapter(kind).validate_python(values)  # type: ignore[arg-type]
         return found
@@ -105,7 +97,7 @@ def validate(kind: type[T], values: object) -> T:
         raise ConfigError(_explain(kind, error.errors()[0])) from error
 
 
-def from_text(parse: Callable[[str], T]) -> Callable[[Any], T]:
+def from_text[T](parse: Callable[[str], T]) -> Callable[[Any], T]:
     """Wrap a string parser for use as a pydantic validator.
 
     A `ConfigError` from the parser is converted to `ValueError`, so that the validation error includes the key.
@@ -133,7 +125,6 @@ def match(pattern: str, allowed: str) -> Callable[[str], str]:
 
 def dump(table: Mapping[str, Any]) -> str:
     """Format a table as a TOML document. Its own values come first, followed by one section for each nested table."""
-    import tomlkit  # Most commands write no TOML.
 
     def convert(value: Any) -> Any:
         if isinstance(value, dict):
@@ -158,8 +149,6 @@ def nearest(word: str, valid: Iterable[str]) -> str:
 
 @cache
 def _adapter(kind: type) -> TypeAdapter[Any]:
-    from pydantic import TypeAdapter
-
     return TypeAdapter(kind)
 
 

@@ -1,10 +1,8 @@
 """Find this machine's GPUs without torch, and choose the build of torch that suits them.
 
 install.sh runs this module before anything else is installed, and it prints the name of the build. uv's own detection
-is not used, because it reads only the driver's version, and would give a GTX 1080 a build without kernels for it.
+is not used, because it reads only the driver's version, and so takes no account of the card.
 """
-
-from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
@@ -16,8 +14,15 @@ from typing import Literal
 from peer.system.installation import Installation
 from peer.system.wsl import detect_wsl
 
-TORCH_VERSION = "2.13.0"
-"""The version in constraints.txt, which `CUDA_BUILDS` and `ROCM_BUILD` describe."""
+TORCH_VERSION = "2.16.0"
+"""The version in constraints.txt. Its builds are named as on download.pytorch.org."""
+
+CUDA_BUILD = "cu132"
+"""The build on PyPI. No other build for this Python supports older cards or drivers."""
+
+CUDA_CAPABILITIES = (7, 5), (12, 9)
+MIN_DRIVER = 580
+ROCM_BUILD = "rocm10.0"
 
 PCI_DEVICES = Path("/sys/bus/pci/devices")
 MIN_AMD_BYTES = 5 * 2**30
@@ -38,71 +43,53 @@ class GraphicsCard:
     capability: tuple[int, int] | None = None
     driver: int = 0
 
+    @property
+    def has_cuda_kernels(self) -> bool:
+        """Whether `CUDA_BUILD` can use the card, given a recent driver. An unknown card is assumed to be recent."""
+        oldest, newest = CUDA_CAPABILITIES
+        return self.vendor == "NVIDIA" and oldest <= (self.capability or newest) <= newest
 
-@dataclass(frozen=True)
-class CudaBuild:
-    """A build of torch for NVIDIA cards. `name` is the one that download.pytorch.org and uv use."""
-
-    name: str
-    min_driver: int
-    min_capability: tuple[int, int]
-    max_capability: tuple[int, int]
-
-    def has_kernels(self, gpu: GraphicsCard) -> bool:
-        """Return whether the build can use a card, given a recent driver. An unknown card is assumed to be recent."""
-        return gpu.vendor == "NVIDIA" and self.min_capability <= (gpu.capability or (8, 6)) <= self.max_capability
-
-    def runs_on(self, gpu: GraphicsCard) -> bool:
-        """Return whether the build can use a card with its present driver."""
-        return self.has_kernels(gpu) and gpu.driver >= self.min_driver
-
-
-CUDA_BUILDS = (
-    CudaBuild("cu130", 580, (7, 5), (12, 9)),
-    CudaBuild("cu126", 525, (5, 0), (9, 9)),
-    CudaBuild("cu129", 525, (7, 5), (12, 9)),
-)
-"""The builds in order of preference. The first is the one on PyPI."""
-
-ROCM_BUILD = "rocm7.2"
+    @property
+    def runs_cuda(self) -> bool:
+        """Whether `CUDA_BUILD` can use the card with its present driver."""
+        return self.has_cuda_kernels and self.driver >= MIN_DRIVER
 
 
 def choose_build(gpus: Sequence[GraphicsCard]) -> str:
-    """Return the name of the build that can use the most NVIDIA cards, or else the one for AMD or for the CPU.
+    """Return the name of the build for NVIDIA cards, or else of the one for AMD or for the CPU.
 
     If only the driver is missing or too old, the result is the build that works once it has been updated.
     """
-    best = max(CUDA_BUILDS, key=lambda build: (sum(map(build.runs_on, gpus)), sum(map(build.has_kernels, gpus))))
-    if any(map(best.runs_on, gpus)):
-        return best.name
+    if any(gpu.runs_cuda for gpu in gpus):
+        return CUDA_BUILD
     if any(gpu.vendor == "AMD" for gpu in gpus):
         return ROCM_BUILD
-    return best.name if any(map(best.has_kernels, gpus)) else "cpu"
+    return CUDA_BUILD if any(gpu.has_cuda_kernels for gpu in gpus) else "cpu"
 
 
 def advise_on_unused_gpus(gpus: Sequence[GraphicsCard], installed: str, installation: Installation) -> str:
     """Return what to do so that torch can use these cards, given the name of the build that cannot."""
     if not gpus:
         return f"no GPU is visible. If this machine has one, {advise_on_failing_driver()}"
-    if any(each.name == installed and any(map(each.runs_on, gpus)) for each in CUDA_BUILDS):
-        return advise_on_failing_driver()
     wanted = choose_build(gpus)
     install = f"install the build of PyTorch for it: {installation.torch_command(TORCH_VERSION, wanted)}"
     if wanted == "cpu":
         return "no supported version of PyTorch has kernels for it"
-    if wanted == ROCM_BUILD and installed.startswith("rocm"):
+    if wanted == ROCM_BUILD:
+        if not installed.startswith("rocm"):
+            return install
         return (
             "check that ROCm supports it, and give this user access to it: sudo usermod -aG render,video $USER, and "
             "log in again"
         )
-    build = next((each for each in CUDA_BUILDS if each.name == wanted), None)
-    if build is not None and not any(map(build.runs_on, gpus)):
-        found = max(gpu.driver for gpu in gpus)
-        problem = f"its driver {found} is too old" if found else "no driver is loaded"
-        update = f"{problem}, so install version {build.min_driver} or newer of NVIDIA's driver, and reboot"
-        update += "" if found else ". If the driver has just been updated, a reboot is enough"
-        return update if installed == wanted else f"{update}. Then {install}"
-    return install
+    has_cuda = installed.startswith("cu")
+    if any(gpu.runs_cuda for gpu in gpus):
+        return advise_on_failing_driver() if has_cuda else install
+    found = max(gpu.driver for gpu in gpus)
+    problem = f"its driver {found} is too old" if found else "no driver is loaded"
+    update = f"{problem}, so install version {MIN_DRIVER} or newer of NVIDIA's driver, and reboot"
+    update += "" if found else ". If the driver has just been updated, a reboot is enough"
+    return update if has_cuda else f"{update}. Then {install}"
 
 
 def advise_on_failing_driver() -> str:

@@ -4,8 +4,6 @@ HOME/traffic.json stores the number of bytes transferred in the current month (i
 {"month": "2026-11", "bytes": 1234}.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from datetime import date

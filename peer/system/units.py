@@ -1,11 +1,10 @@
-"""Utilities for parsing and formatting rates, sizes, durations and counts.
+"""Utilities for parsing and formatting rates, sizes, durations and counts, and for aligning them in tables.
 
 Rates such as "20Mbit" are in bits per second, and sizes such as "200GB" are in bytes.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Sequence
 
 from peer.errors import ConfigError
 
@@ -137,3 +136,9 @@ def percent(share: float) -> str:
 def throughput(per_s: float) -> str:
     """Format a throughput without its unit, such as "5,120" or "0.25"."""
     return f"{per_s:,.0f}" if per_s >= 10 else f"{per_s:.2g}"
+
+
+def align(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Format the rows of a table as lines, with each column as wide as its longest cell."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows]

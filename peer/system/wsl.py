@@ -1,7 +1,5 @@
 """Recognize the Windows Subsystem for Linux, and how it is connected to the network."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path

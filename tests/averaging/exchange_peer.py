@@ -1,7 +1,5 @@
 """A peer without a model that runs real exchanges on a few tensors."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Fault injection at one step of an exchange between two peers, with a third peer that stays available."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Coroutine, Iterable

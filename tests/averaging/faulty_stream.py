@@ -1,7 +1,5 @@
 """Streams with fault injection, and networks whose connections can be reset or drop messages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import count

@@ -1,7 +1,5 @@
 """An in-memory network with limited upload bandwidth, delay and TCP slow start. Use it with virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A TCP proxy whose connections can be reset, or drop all data in one direction."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

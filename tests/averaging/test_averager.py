@@ -1,7 +1,5 @@
 """In-memory exchanges between two peers: completed, declined, and interrupted by lost messages."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

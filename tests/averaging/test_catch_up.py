@@ -1,7 +1,5 @@
 """The work counters decide the part of a difference that the delay of gossip does not explain."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Deltas between known weights: an exchange never increases the expected distance, and preserves the mean."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import struct
@@ -128,7 +126,9 @@ def test_no_residues_make_a_member_apply_more_than_its_reply_states(size: int) -
     """In a long piece, only the values at every third position are used to compute the norm."""
     codec = OneBitCodec(encoder_pull=0.0)
     residues = [1 if at % 3 == 0 else 7 * (at % 2) for at in range(8 * math.ceil(rotated_size(size) / 8))]
-    encoded = struct.pack("<f", 1.0) + bytes(map(lambda low, high: low + 16 * high, residues[::2], residues[1::2]))
+    encoded = struct.pack("<f", 1.0) + bytes(
+        map(lambda low, high: low + 16 * high, residues[::2], residues[1::2], strict=True)
+    )
     reply, estimate = codec.reply_and_estimate(torch.zeros(1, size), encoded, bytes(16))
     applied = ESTIMATE_CODEC.decode(estimate, (1, size), bytes(16), torch.device("cpu"))
     assert applied.norm() <= 1.00001 * codec.norms(reply, (1, size))[0]

@@ -1,7 +1,5 @@
 """Deltas are applied by both sides or by neither, and measured with the gradients of the surrounding steps."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from itertools import pairwise

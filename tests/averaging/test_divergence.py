@@ -1,7 +1,5 @@
 """The divergence estimate, tested against the exact value, and the divergence alarm."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

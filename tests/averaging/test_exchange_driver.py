@@ -1,7 +1,5 @@
 """The exchange driver over an in-memory stream: slow and dead connections, acknowledgements, and termination."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Faults at every step of an exchange: the delta is applied atomically, and both peers keep exchanging."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

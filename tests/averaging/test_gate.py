@@ -1,7 +1,5 @@
 """A partner is refused only if it is clearly worse than the other partners."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from random import Random
 

@@ -1,7 +1,5 @@
 """Exchanges on the local network are not paid from the uplink's allowance."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

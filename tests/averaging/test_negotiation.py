@@ -1,7 +1,5 @@
 """Validation of offers, answers and delta norms, and the choice of slices."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """`peer.averaging.neighbors`: a peer keeps about ten partners, and chooses at least half of them itself."""
 
-from __future__ import annotations
-
 from random import Random
 
 from peer.averaging.neighbors import DEGREE, MAX_SILENT_EXCHANGES, Neighbors

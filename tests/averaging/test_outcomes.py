@@ -1,7 +1,5 @@
 """Exchange outcomes: the counts agree with the event log, and divergence raises an alarm."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

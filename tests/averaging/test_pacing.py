@@ -1,7 +1,5 @@
 """The token bucket, the allowance and the bandwidth estimate, tested against rates that are known exactly."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Exchanges count a partner's work in full and log it, unless the time does not allow it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

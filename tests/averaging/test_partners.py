@@ -1,7 +1,5 @@
 """Partner selection and backoff, tested against the documented rules."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from random import Random

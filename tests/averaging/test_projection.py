@@ -1,7 +1,5 @@
 """A projected exchange computes Q Qᵀ (W_a − W_b), and keeps the guarantees of an exchange whatever the basis is."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -1,7 +1,5 @@
 """The exchange protocol without I/O: state table, broken streams, protocol violations, and delta equality."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What an auxiliary peer concludes from its members' offers."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Slices partition the model, and are exchanged in turn."""
 
-from __future__ import annotations
-
 import math
 import random
 from itertools import chain

@@ -1,7 +1,5 @@
 """A peer on a very slow connection among fast ones, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Averagers on shaped connections in virtual time: a peer uploads its allowance, regardless of the delay."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Fixtures for the tests of the commands."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

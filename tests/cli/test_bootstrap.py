@@ -1,7 +1,5 @@
 """`peer bootstrap LINK` follows the access list of its run."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`peer compare` simulates a grid into one table, and resumes after failures, an interrupt or a kill."""
 
-from __future__ import annotations
-
 import json
 import queue
 import re

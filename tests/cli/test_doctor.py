@@ -1,7 +1,5 @@
 """`peer doctor`: each check on a healthy and a misconfigured machine, and one run against a real swarm."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess
@@ -39,7 +37,6 @@ from peer.run.amendment_store import AmendmentStore
 from peer.run.organizer import create_run
 from peer.statesync.run_config import RunConfigServer
 from peer.system.home import Home
-from peer.system.torch_builds import TORCH_VERSION
 from peer.system.wsl import Wsl
 from tests.support import fork_server
 from tests.support.process_swarm import DEADLINE_S, PEER, ProcessSwarm, run_peer
@@ -68,7 +65,7 @@ def test_device_check_reports_a_missing_device() -> None:
 
 
 @pytest.mark.slow
-def test_a_card_with_an_old_driver_gets_the_build_for_it(tmp_path: Path) -> None:
+def test_a_card_with_an_old_driver_gets_the_version_to_install(tmp_path: Path) -> None:
     machine = machines.Machine("NVIDIA GeForce RTX 3060", 12 << 30, driver="550.144.03", cuda_driver=12040)
     done = subprocess.run(
         [PEER, "doctor", "--model", "gpt-nano", "--home", tmp_path / "home", "--json"],
@@ -78,7 +75,7 @@ def test_a_card_with_an_old_driver_gets_the_build_for_it(tmp_path: Path) -> None
     )
     device = json.loads(done.stdout)["findings"][0]
     assert device["level"] == "warning" and "RTX 3060" in device["detail"]
-    assert f"{sys.executable} -m pip install torch=={TORCH_VERSION}+cu126 " in device["detail"]
+    assert "version 580" in device["detail"]
 
 
 @pytest.mark.parametrize(

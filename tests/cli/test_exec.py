@@ -1,7 +1,5 @@
 """`peer exec` explains a program that it cannot run."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

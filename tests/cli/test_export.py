@@ -1,7 +1,5 @@
 """`peer export` writes a home's model with its card and manifest."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """`peer generate` prints a prompt and its completion from a home's latest checkpoint."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Commands work on the home of a custom training loop, whose run has no language model."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

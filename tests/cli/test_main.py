@@ -1,7 +1,5 @@
 """cli/main.py, join.py and bootstrap.py: imports, usage errors, exit status, daemon output, the bootstrap node."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """After losing its GPU, `peer join` restarts with the options that still apply, but not forever."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

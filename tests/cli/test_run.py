@@ -1,7 +1,5 @@
 """`peer run` creates and amends runs, tested here without a swarm."""
 
-from __future__ import annotations
-
 import errno
 import json
 import re

@@ -1,7 +1,5 @@
 """`peer service` writes a valid systemd unit for each home."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

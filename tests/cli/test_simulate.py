@@ -1,7 +1,5 @@
 """`peer simulate`: options, result files, table and JSON output, and Ctrl-C handling."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """`peer status` and `peer.monitoring.status` derive a running or stopped daemon's status from its event log."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

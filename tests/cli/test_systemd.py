@@ -1,7 +1,5 @@
 """`peer service` under a real systemd user instance, started in a private mount namespace."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """`peer top` shows a peer and its swarm, fits the terminal, and leaves the terminal and home unchanged."""
 
-from __future__ import annotations
-
 import fcntl
 import io
 import os

@@ -4,8 +4,6 @@ A *reading* gives recorded data to the code that would receive it, and describes
 the readings of its own version, and the test expects the same from today's. Readings leave out timing and wording.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

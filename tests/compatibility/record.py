@@ -5,8 +5,6 @@
 The keys in a recording are made for it, and protect nothing.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A migration happens once, loses nothing if it is interrupted, and never touches what a later release has written."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -3,8 +3,6 @@
 If one of these tests fails, see "Compatibility" in CONTRIBUTING.md.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The homes that earlier releases have written open whole: they resume, serve, roll back and export."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

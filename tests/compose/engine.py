@@ -3,8 +3,6 @@
 Requires Linux and root. It has no external connectivity, so it cannot pull images.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

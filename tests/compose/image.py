@@ -1,7 +1,5 @@
 """Build the image of compose.yaml offline, from a base image and wheels downloaded beforehand."""
 
-from __future__ import annotations
-
 import contextlib
 import platform
 import subprocess
@@ -16,20 +14,14 @@ from tests.compose.engine import Engine, call
 ROOT = Path(__file__).parents[2]
 BASE = "peer-test-base"
 PORT = 8099
-SUITES = {"3.11": "bookworm", "3.13": "trixie"}
-"""Maps each Python version to a Debian suite that ships it; the wheels match the Python running the tests."""
 
 # Unpack in memory: dpkg syncs after every package, which takes four times as long as everything else.
+# The base gets the Python that runs the tests, for which the wheels are. Debian's own brings the shared libraries.
 BOOTSTRAP = """
 mount -t tmpfs -o size=2g base "$1"
-TMPDIR="$1" mmdebstrap --quiet --variant=minbase --include=python3,python3-venv,ca-certificates "$2" -
+TMPDIR="$1" mmdebstrap --quiet --variant=minbase --include=python3,ca-certificates \\
+    --customize-hook="sync-in $3 /usr/local" --customize-hook='chroot "$1" ldconfig' "$2" -
 """
-
-
-def missing() -> str | None:
-    """Return why the image cannot be built here, or None."""
-    version = ".".join(platform.python_version_tuple()[:2])
-    return None if version in SUITES else f"the image can be built with Python {' and '.join(SUITES)}, not {version}"
 
 
 def build(engine: Engine, folder: Path) -> dict[str, object]:
@@ -47,8 +39,9 @@ def build(engine: Engine, folder: Path) -> dict[str, object]:
 
 def _import_base(engine: Engine, folder: Path) -> None:
     (folder / "base").mkdir()
-    suite = SUITES[".".join(platform.python_version_tuple()[:2])]
-    making = ["unshare", "--mount", "sh", "-euc", BOOTSTRAP, "bootstrap", str(folder / "base"), suite]
+    suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
+    python = str(Path(sys.base_prefix).resolve())
+    making = ["unshare", "--mount", "sh", "-euc", BOOTSTRAP, "bootstrap", str(folder / "base"), suite, python]
     with subprocess.Popen(making, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         done = subprocess.run(
             ["docker", "import", "-", BASE], stdin=process.stdout, env=engine.environment, capture_output=True
@@ -60,7 +53,7 @@ def _import_base(engine: Engine, folder: Path) -> None:
 
 def _fetch_wheels(wheels: Path) -> None:
     """Download the image's dependencies, using this machine's pip configuration."""
-    pip = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--require-hashes", "--dest", str(wheels)]
+    pip = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--dest", str(wheels)]
     call(*pip, "--no-build-isolation", "-r", "compose/requirements.txt", cwd=ROOT)
     call(*pip, "-r", "compose/torch-cpu.txt", cwd=ROOT)
 

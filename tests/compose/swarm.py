@@ -1,7 +1,5 @@
 """The swarm of compose.yaml on a Docker engine, observed through its Prometheus."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The Docker engine of the tests leaves no mounts, control groups, files or processes on this machine."""
 
-from __future__ import annotations
-
 import io
 import subprocess
 import tarfile

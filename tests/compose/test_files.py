@@ -1,7 +1,5 @@
 """Compose files and dashboard refer to files, services, options and metrics that exist."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

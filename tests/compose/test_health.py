@@ -1,7 +1,5 @@
 """health.py distinguishes training or waiting daemons from hung or exited ones."""
 
-from __future__ import annotations
-
 import json
 import os
 import runpy

@@ -1,7 +1,5 @@
 """slot.py gives every container its own home on a shared volume."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The containerized swarm of compose.yaml, observed through Prometheus. The tests share it and run in order."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Usage: framework_script.py FRAMEWORK HOME [LINK]. Each rank writes what it saw and its weights to HOME.RANK.json."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

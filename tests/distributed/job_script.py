@@ -4,8 +4,6 @@ The model has tied embeddings, shards of unequal sizes, an empty shard, and buff
 whole final model to HOME.RANK.safetensors.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

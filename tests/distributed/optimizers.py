@@ -1,7 +1,5 @@
 """Optimizers that communicate, in the habits of public training scripts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Usage: pytorch_script.py FOLDER CASE... Compares a lone job with the same ranks without peerloom."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext

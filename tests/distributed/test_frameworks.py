@@ -1,7 +1,5 @@
 """Two DDP jobs train one model with each of the supported frameworks."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

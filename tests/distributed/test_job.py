@@ -1,7 +1,5 @@
 """`peer.distributed.job` in a single process."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Iterator
@@ -19,7 +17,7 @@ DEADLINE_S = 30.0
 def groups() -> Iterator[list[dist.ProcessGroup | None]]:
     """The default process group, and two further ones as HSDP creates them."""
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
-    yield [dist.group.WORLD, dist.new_group([0]), dist.new_group([0])]
+    yield [dist.group.WORLD, dist.new_group([0]), dist.new_group([0])]  # type: ignore[list-item]
     dist.destroy_process_group()
 
 

@@ -1,7 +1,5 @@
 """Jobs of real processes with Gloo: they train like a plain peer, mix in one swarm, and end together."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

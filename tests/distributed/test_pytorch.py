@@ -1,7 +1,5 @@
 """What PyTorch offers for distributed training works in a job as it does without peerloom, or is refused."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

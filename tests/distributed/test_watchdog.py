@@ -1,7 +1,5 @@
 """A rank hangs only if it is silent, or if another rank is waiting for it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Fuzz target: an exchange with one corrupted message."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """Generators of nearly valid input: mutated bytes, and messages with mutated fields."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Fuzz targets for every parser of network input, with input strategies and expected exceptions."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import time
@@ -189,7 +187,7 @@ def _read_address(text: str) -> None:
         try:
             read(text)
             return
-        except (ValueError, ConfigError):
+        except ValueError, ConfigError:
             continue
     raise ConfigError("no address of any kind")
 

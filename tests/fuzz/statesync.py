@@ -1,7 +1,5 @@
 """Fuzz targets for state sync: a donor or joiner sends corrupted messages, on a new network per input."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import AsyncIterator

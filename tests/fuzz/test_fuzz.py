@@ -1,7 +1,5 @@
 """Every network parser accepts or refuses nearly valid input in bounded time; benchmarks/fuzz.py runs longer."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.fuzz.parsers import PARSERS, Parser, Tally, storm

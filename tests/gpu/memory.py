@@ -1,7 +1,5 @@
 """GPU memory on the emulated machines, measured by the allocator of the device "twin"; see test_second_device.py."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that need the device "twin" in their process; test_second_device.py runs them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math
@@ -265,7 +263,7 @@ def test_an_outer_step_moves_an_offloaded_anchor_once_in_each_direction() -> Non
     assert_equal(flat(offloaded.weights), flat(resident.weights))
 
 
-def test_unsupported_gpu_is_skipped_and_the_right_build_is_suggested() -> None:
+def test_unsupported_gpu_is_skipped_and_the_reason_is_given() -> None:
     def launch(name: str) -> None:
         if "empty" not in name:
             raise RuntimeError("CUDA error: no kernel image is available for execution on the device")
@@ -274,7 +272,7 @@ def test_unsupported_gpu_is_skipped_and_the_right_build_is_suggested() -> None:
     assert choose_device("auto").type == "cpu"
     for name, level in (("auto", "warning"), ("twin", "error")):
         finding = check_device(name)
-        assert finding.level == level and "whl/cu126" in finding.detail
+        assert finding.level == level and "has kernels for it" in finding.detail
 
 
 @pytest.mark.slow

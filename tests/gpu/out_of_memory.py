@@ -4,8 +4,6 @@ The oracle is the same operation without a fault. Afterwards, the state must equ
 operation, bit for bit, and the peer must be able to train.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """`peer join` on an emulated gaming PC: an idle desktop, a game, suspends, a failing driver and no compiler."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Every command of the README runs as a whole process on one of the emulated machines, with tiny models."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

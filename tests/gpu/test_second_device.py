@@ -1,7 +1,5 @@
 """Executes the GPU code paths in child processes, on the device of tests/support/second_device."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

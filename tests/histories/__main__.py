@@ -1,7 +1,5 @@
 """Replay one history with its timeline, or check many. The exit code is 1 if an invariant is violated."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

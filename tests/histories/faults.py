@@ -1,7 +1,5 @@
 """The things that happen to a swarm. To add a kind, subclass `Fault` and list it in `KINDS`."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

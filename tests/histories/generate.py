@@ -1,7 +1,5 @@
 """Derives the plan of a history from its seed."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """What has been observed from outside while a plan was carried out. Times are virtual seconds since its start."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator

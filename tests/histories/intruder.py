@@ -1,7 +1,5 @@
 """Dishonest members. An intruder runs the real code, but keeps rewriting its own state."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 An invariant yields one `Case` for each situation that it applies to, so a test can tell if it checks nothing.
 """
 
-from __future__ import annotations
-
 import math
 import traceback
 from collections.abc import Callable, Iterator

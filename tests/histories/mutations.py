@@ -1,7 +1,5 @@
 """Bugs, most of which the library once had. Each context manager puts one in, to show that the histories find it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace

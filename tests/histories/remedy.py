@@ -4,8 +4,6 @@ The organizer knows whom to block, and how much its own peer has trained. All el
 that `peer run show` prints.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Carries out a plan on the virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -9,8 +9,6 @@ has arrived together with its count. It approaches 1 with every further exchange
 weights are read, so a step that is taken during an exchange gains no fidelity from it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Collection

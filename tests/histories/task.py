@@ -1,7 +1,5 @@
 """A noisy quadratic, and a small neural network. Their optimum is known, so any model can be judged from outside."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The invariants hold in generated histories, and a history depends only on its seed."""
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess

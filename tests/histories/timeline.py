@@ -1,7 +1,5 @@
 """Formats a history for a reader."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Every step has a *tracer*: a number that is 0 in all models until that step rais
 then averaged and copied like a weight. A model contains the steps whose tracers it has at about the expected size.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The machines of a history, and the training script that runs on them. Only the library's public API is driven."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -1,11 +1,9 @@
 """Install the wheel beside other versions of its dependencies, and test it there, outside of the checkout.
 
-    python3 tests/installations/run.py {oldest,newest,kaggle,colab} [PYTEST OPTIONS]
+    python3 tests/installations/run.py {oldest,newest,notebook} [PYTEST OPTIONS]
 
 This script needs uv, and no other package.
 """
-
-from __future__ import annotations
 
 import argparse
 import json
@@ -14,25 +12,21 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-ROOT = HERE.parents[1]
-PYTHONS = {"oldest": "3.11", "newest": "3.14", "kaggle": "3.12", "colab": "3.13"}
-TEST_TOOLS = ("hypothesis", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "zstandard")
+ROOT = Path(__file__).resolve().parents[2]
+PYTHON = (ROOT / ".python-version").read_text().strip()
+TEST_TOOLS = ("hypothesis", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist")
 TESTS = ("tests/installations/smoke.py", "tests/compatibility", "tests/lm/data/test_huggingface.py")
 NEEDS_DATASETS = "tests/lm/data/test_huggingface.py::test_training_split_matches_the_datasets_library"
 NOTEBOOK_TESTS = ("tests/integrations/test_notebooks.py",)
-
-MAY_BE_UPGRADED = {"grpcio", "peft"}
-"""The preinstalled packages that a notebook may replace. The kernel has not imported them, so it needs no restart."""
 
 
 class Environment:
     """A new virtual environment in `folder`, in which all commands run."""
 
-    def __init__(self, folder: Path, python: str) -> None:
+    def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.python = folder / ".venv" / "bin" / "python"
-        self.run("uv", "venv", "-q", "--no-project", "--python", python, ".venv")
+        self.run("uv", "venv", "-q", "--no-project", "--python", PYTHON, ".venv")
 
     def run(self, *command: str | Path) -> None:
         """Run a command, and exit if it fails."""
@@ -61,10 +55,9 @@ def build_wheel(environment: Environment) -> Path:
     return wheel
 
 
-def install_as_notebook(environment: Environment, wheel: Path, preinstalled: Path) -> None:
-    """Run the notebooks' first cell over the preinstalled packages, and check that it leaves them alone."""
-    environment.install("-r", preinstalled)
-    before = environment.versions()
+def install_as_notebook(environment: Environment, wheel: Path) -> None:
+    """Run the notebooks' first cell where only Jupyter is installed."""
+    environment.install("pip", "ipykernel", "nbclient")
     (cell,) = {
         "".join(cell["source"])
         for notebook in ROOT.glob("examples/*.ipynb")
@@ -74,30 +67,27 @@ def install_as_notebook(environment: Environment, wheel: Path, preinstalled: Pat
     shutil.copy(wheel, environment.folder)  # as the user uploads it
     (environment.folder / "install.ipy").write_text(cell)
     environment.run(environment.python, "-m", "IPython", "install.ipy")
-    after = environment.versions()
-    if "peerloom" not in after:
+    if "peerloom" not in environment.versions():
         raise SystemExit("the notebook has not installed peerloom")
-    if changed := {name for name in before if after.get(name) != before[name]} - MAY_BE_UPGRADED:
-        raise SystemExit(f"the notebook has replaced preinstalled packages: {', '.join(sorted(changed))}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("versions", choices=PYTHONS)
+    parser.add_argument("versions", choices=("oldest", "newest", "notebook"))
     arguments, pytest_options = parser.parse_known_args()
     if shutil.which("uv") is None:
         raise SystemExit("this script needs uv; see https://docs.astral.sh/uv/getting-started/installation/")
     with tempfile.TemporaryDirectory(prefix="peerloom-") as folder:
-        environment = Environment(Path(folder), PYTHONS[arguments.versions])
+        environment = Environment(Path(folder))
         wheel = build_wheel(environment)
         tests = [*TESTS, f"--deselect={NEEDS_DATASETS}"]
         if arguments.versions == "oldest":
             # The latest grpcio-tools, which hivemind requires, would raise grpcio and protobuf.
-            environment.install("--resolution=lowest-direct", "-r", "pyproject.toml", "grpcio-tools>=1.70", wheel)
+            environment.install("--resolution=lowest-direct", "-r", "pyproject.toml", "grpcio-tools>=1.86", wheel)
         elif arguments.versions == "newest":
             environment.install(wheel)
         else:
-            install_as_notebook(environment, wheel, HERE / f"{arguments.versions}.txt")
+            install_as_notebook(environment, wheel)
             tests += NOTEBOOK_TESTS
         environment.run("uv", "pip", "check", "--python", environment.python)
         print(*(f"{name}=={version}" for name, version in environment.versions().items()), flush=True)

@@ -1,7 +1,5 @@
 """What every installation must be able to do. `run.py` runs these tests, and pytest does not collect them otherwise."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

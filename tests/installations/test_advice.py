@@ -1,7 +1,5 @@
 """Every command that a guide or a message advises can be typed after install.sh, which puts only `peer` on the PATH."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """install.sh, run as the README does, for a user with an empty home."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex
@@ -52,10 +50,10 @@ def write_program(path: Path, text: str) -> None:
     ("machine", "arguments", "build"),
     [
         (DESKTOP, [], None),
-        (replace(DESKTOP, capability=(6, 1)), [], "cu126"),
-        (replace(DESKTOP, capability=(12, 0), driver="570.86.16"), [], "cu129"),
+        (replace(DESKTOP, capability=(6, 1)), [], "cpu"),
+        (replace(DESKTOP, capability=(12, 0), driver="570.86.16"), [], None),
         (DESKTOP, ["auxiliary"], "cpu"),
-        (DESKTOP, ["--torch", "rocm7.2"], "rocm7.2"),
+        (DESKTOP, ["--torch", "rocm10.0"], "rocm10.0"),
     ],
 )
 def test_uv_is_asked_for_the_build_that_suits_the_card(
@@ -66,7 +64,8 @@ def test_uv_is_asked_for_the_build_that_suits_the_card(
     done = install(tmp_path, *arguments, CC="missing-compiler", **machines.environment(machine, tmp_path))
     assert done.returncode == 0, done.stderr
     assert ("torch.compile" in done.stderr) == (build != "cpu")
-    assert re.findall(r"--torch-backend (\S+)", (tmp_path / "installed").read_text()) == ([build] if build else [])
+    asked = re.findall(r"(?:--torch-backend |--index \S+/whl/)(\S+)", (tmp_path / "installed").read_text())
+    assert asked == ([build] if build else [])
     assert done.stdout.split()[0] == str(tmp_path / ".local/bin/peer")  # That folder is not yet on the PATH.
     assert not list(tmp_path.glob(".local/share/peerloom/tmp*"))
 

@@ -3,8 +3,6 @@
 The frameworks are imported inside the tests, because that takes several seconds.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The notebooks of examples/ and an interrupted cell, in a real Jupyter kernel on the CPU."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The work in a batch is counted correctly, or the batch is refused."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -4,8 +4,6 @@ Usage: python example_runner.py EXAMPLE CONTROL. The runner reads the example's 
 file exists. The first training step waits while CONTROL.hold exists. The final weights go to CONTROL.safetensors.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import runpy

@@ -6,8 +6,6 @@ its peer to leave, or "save" while the checkpoint is collected. With "group", al
 "workers first", the script is the last.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The recipe for adversarial training in docs/library.md, on eight Gaussians that lie on a ring."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

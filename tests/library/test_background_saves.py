@@ -1,7 +1,5 @@
 """A peer that is killed or leaves while it saves in the background keeps a valid checkpoint."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Buffers that change during training are averaged, local to each peer, or named in a warning."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

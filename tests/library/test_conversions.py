@@ -1,7 +1,5 @@
 """A script may convert its model to half precision for a validation. That only postpones what other threads do."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The organizer's script can end the run for all. Any other script ends only its own loop."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """However a script pauses or ends its loop, the run ends on one model, or the peers say that it did not."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from dataclasses import replace
@@ -229,7 +227,7 @@ async def test_only_the_side_of_the_public_node_succeeds_in_a_partition(tmp_path
 async def test_loops_of_different_lengths_and_memory_formats_end_on_one_model(tmp_path: Path) -> None:
     run = replace(RUN, rounds=10_000)
     _, (ann, ben) = start(tmp_path, "ann ben", run)
-    ben.model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    ben.model.to(memory_format=torch.channels_last)
     ben.max_steps = 15
     await ann.reach(3 + 4 * run.exchange.max_lag)
     assert not ben.result.done()

@@ -1,7 +1,5 @@
 """The examples as real processes: one peer joins late and starts slowly, and the other is killed and resumed."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """What friends run into on their first day, and what they are told."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Honest swarms that train a neural network refuse and accuse nobody. benchmarks/refusals.py has the whole table."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.letter_swarm import MAX_REFUSED, Setting, train

@@ -1,7 +1,5 @@
 """A stop signal to a whole job also kills the workers of its data loaders, and the peer still saves its last step."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Pickling, copying, scripting and loading a model behave as they do without peerloom, during and after training."""
 
-from __future__ import annotations
-
 import io
 import pickle
 from collections.abc import Iterator
@@ -87,7 +85,8 @@ def test_a_model_can_be_scripted_and_compiled_during_training(tmp_path: Path) ->
     with wrap(tmp_path, model := build_model()) as opt:
         train(model, opt, range(6))
         inputs = torch.randn(4, 8)
-        for other in (torch.jit.script(model.eval()), torch.compile(model, backend="eager", fullgraph=True)):
+        scripted = torch.jit.script(model.eval())  # type: ignore[attr-defined]
+        for other in (scripted, torch.compile(model, backend="eager", fullgraph=True)):
             assert_close(other(inputs), model(inputs))
 
 

@@ -1,7 +1,5 @@
 """`peer.Optimizer` against a plain torch loop, which a single peer with default settings must match."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """On SIGTERM, a script saves and leaves, and does not go on as if its model were final."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

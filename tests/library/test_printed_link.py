@@ -1,7 +1,5 @@
 """An organizer's script shows its join link exactly once, however it has configured logging."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """`peer.LoRDO` as a torch optimizer for any model. Its equations are tested in tests/lm/optim/test_lordo.py."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A peer that has really strayed gets the swarm's model back, and costs the others nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

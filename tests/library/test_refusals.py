@@ -1,7 +1,5 @@
 """Whole swarms of scripts: healthy members are hardly ever refused, and faulty ones are refused and named."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Peers that train on the same batches are told so, and no others are."""
 
-from __future__ import annotations
-
 import asyncio
 import warnings
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A script's learning rate schedule and data order follow the run, not the process."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`Optimizer.seed` follows from nothing that other members know, and a swarm on the virtual clock still replays."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A script that has not configured logging is told what a slowly starting swarm is doing."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from pathlib import Path

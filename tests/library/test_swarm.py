@@ -1,7 +1,5 @@
 """Multi-peer tests of the library: on the in-memory network."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

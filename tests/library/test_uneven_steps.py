@@ -1,7 +1,5 @@
 """A loop with uneven steps trains like one whose steps are even and as long on average."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean

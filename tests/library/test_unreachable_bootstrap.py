@@ -1,7 +1,5 @@
 """A script that cannot reach its bootstrap node is told the cause at the start."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Models and optimizers as people write them either work, or are refused with the tensor's name and a remedy."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from functools import partial
 from pathlib import Path

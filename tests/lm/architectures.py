@@ -1,7 +1,5 @@
 """Tiny configurations of transformers models."""
 
-from __future__ import annotations
-
 from typing import Any
 
 LLAMA: dict[str, Any] = {

@@ -1,7 +1,5 @@
 """A tiny chat model's tokenizer, with a choice of chat templates."""
 
-from __future__ import annotations
-
 import json
 from importlib.metadata import distribution
 from pathlib import Path

@@ -3,8 +3,6 @@
 The files of the dataset or model OWNER/NAME are in FOLDER/OWNER/NAME/.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -4,8 +4,6 @@ Each folder has the publisher's class, tensor names, extra tensors and other fil
 special tokens, and the family's real chat template, which TRL ships. Nothing here uses peerloom's code.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The startup of `peer join`, without a daemon."""
 
-from __future__ import annotations
-
 import os
 import shlex
 

@@ -1,7 +1,5 @@
 """A language model that trains alone, through the real `Trainer`, `peer.Optimizer` and `peer.Swarm`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -1,7 +1,5 @@
 """`peer.lm.device`: the device and precision that a peer trains with."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import sysconfig

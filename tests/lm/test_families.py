@@ -1,7 +1,5 @@
 """Conformance: for every model family, peerloom trains and exports what transformers, peft and TRL would."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """`peer.lm.manifest` reads, validates and writes manifests; the run id is the SHA-256 of the run's definition."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Every new run bounds the speed of a peer by the size of its model."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

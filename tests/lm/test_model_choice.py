@@ -1,7 +1,5 @@
 """The scaling laws, and the choice of a preset for a swarm."""
 
-from __future__ import annotations
-
 import logging
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The forecast, and the plan that an organizer gets before a run starts."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

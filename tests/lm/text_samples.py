@@ -1,16 +1,14 @@
 """Random documents, written in every supported file format."""
 
-from __future__ import annotations
-
 import gzip
 import itertools
 import json
 import random
 from collections.abc import Sequence
+from compression import zstd
 from pathlib import Path
 
 import pyarrow
-import zstandard
 from pyarrow import parquet
 
 from peer.lm.data.formats import units
@@ -43,7 +41,7 @@ def compress(raw: bytes, name: str) -> bytes:
     """Compress a file's content according to its extension."""
     if name.endswith(".gz"):
         return gzip.compress(raw)
-    return zstandard.compress(raw) if name.endswith(".zst") else raw
+    return zstd.compress(raw) if name.endswith(".zst") else raw
 
 
 def write_parquet(path: Path, texts: Sequence[str], group: int = 50) -> None:

@@ -1,7 +1,5 @@
 """The home of a peer that has trained a given model, and the commands that use it."""
 
-from __future__ import annotations
-
 import shlex
 
 from click.testing import CliRunner

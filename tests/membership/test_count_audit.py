@@ -1,7 +1,5 @@
 """`peer.membership.count_audit`: false counts are noticed, and honest ones are not."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """`peer.membership.credits`: members are credited by name."""
 
-from __future__ import annotations
-
 from peer.membership.credits import Credit, count_credits
 from peer.membership.work_counter import WorkCounter
 from peer.run.access import AccessList

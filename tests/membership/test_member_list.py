@@ -1,7 +1,5 @@
 """`peer.membership.member_list`: when records are published and read, and the file shared with other processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """`peer.membership.quorum`: who counts and what a majority is, whatever the size of the swarm."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 

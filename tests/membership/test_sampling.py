@@ -1,7 +1,5 @@
 """Peer sampling, swarm size estimation and DHT keys, tested on simulated swarms."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from random import Random

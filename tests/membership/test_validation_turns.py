@@ -1,7 +1,5 @@
 """Members take turns at validating, each within its own share of time."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """The counter equals the work in explicit sets of steps, whatever the order of steps, exchanges and downloads."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """`peer.system.event_log`: events round-trip through the log."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

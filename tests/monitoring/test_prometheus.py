@@ -1,7 +1,5 @@
 """`peer.monitoring.prometheus`: metrics as read by the Prometheus parser, and docs/metrics.md."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """The report on a run, from virtual swarms and from given evidence."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The status is read from the end of the log, and equals the status that all events give."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from dataclasses import replace

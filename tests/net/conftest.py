@@ -1,7 +1,5 @@
 """DHT nodes that are closed at teardown."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path

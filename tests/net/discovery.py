@@ -1,7 +1,5 @@
 """DHT nodes and member records for tests, and utilities that wait for discovery."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

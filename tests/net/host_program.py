@@ -3,8 +3,6 @@
 The argument says whether it imports hivemind "before" or "after" the networks start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import importlib

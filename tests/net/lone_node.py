@@ -1,7 +1,5 @@
 """A DHT node with a server of its own, and without the rest of a peer's network."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ The namespace has a public and a private address, which stand for other machines
 there, so SOURCE is both the address that the attacker dials and its own. The program prints the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

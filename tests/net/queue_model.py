@@ -1,7 +1,5 @@
 """Rate controllers that send through a router's queue, on a virtual clock. The queue is the oracle."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

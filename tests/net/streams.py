@@ -1,7 +1,5 @@
 """Stream utilities for tests: handlers, a gRPC transport, and raw gRPC calls with arbitrary certificates."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Nobody makes a node dial an address that is more private than their own, and honest private peers still meet."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

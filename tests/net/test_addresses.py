@@ -1,7 +1,5 @@
 """`peer.net.addresses`: valid addresses round-trip, and invalid ones are refused with the expected format."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

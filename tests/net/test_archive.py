@@ -1,7 +1,5 @@
 """`peer.net.records.archive`: a bootstrap node remembers the last record of each member."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 

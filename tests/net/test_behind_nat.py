@@ -1,7 +1,5 @@
 """Discovery with one public node and many that cannot be dialed, with real DHT nodes on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack

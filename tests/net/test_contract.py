@@ -1,7 +1,5 @@
 """The contract of `peer.net.base.Network`, tested on the in-memory network and on the real one over loopback."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """`peer.net.dht`: nodes find each other's records, despite invalid values, lost bootstraps and failing nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

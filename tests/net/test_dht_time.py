@@ -1,7 +1,5 @@
 """`peer.net.dht_time`: the time is the system clock, corrected by the offset to one node of the join link."""
 
-from __future__ import annotations
-
 import math
 import time
 from itertools import product

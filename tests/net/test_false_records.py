@@ -1,7 +1,5 @@
 """One record with false values decides neither the size of the swarm nor this peer's address."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

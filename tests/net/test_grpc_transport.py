@@ -1,7 +1,5 @@
 """`peer.net.grpc_transport` on loopback: invalid messages, lost connections, failing handlers, and full servers."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

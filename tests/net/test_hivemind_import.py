@@ -1,7 +1,5 @@
 """The workarounds with which hivemind is loaded have their effect. Imports cannot be undone, hence the subprocesses."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

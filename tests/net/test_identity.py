@@ -1,7 +1,5 @@
 """`peer.net.identity`: key storage, peer ids and signatures, following RFC 8032 and RFC 7468."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """`peer.net.addresses` encodes and decodes join links, including those mangled by chat programs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Peers on the same LAN discover each other without any address, tested in isolated network namespaces."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import json

@@ -1,7 +1,5 @@
 """The rate controller in a model of a router's queue, and the base delay under clocks that drift and jump."""
 
-from __future__ import annotations
-
 from itertools import cycle
 
 import pytest

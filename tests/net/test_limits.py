@@ -1,7 +1,5 @@
 """`peer.net.limits`: the token bucket against its closed form, stream limits, and rate-limited transports."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 

@@ -1,7 +1,5 @@
 """A join link whose address has gone stale is noticed, and one that merely rests is not."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`peer.net.link_scope`: the maker and the user of a link are told from where it works."""
 
-from __future__ import annotations
-
 import pytest
 
 from peer.net import link_scope

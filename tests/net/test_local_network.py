@@ -1,7 +1,5 @@
 """Which hosts and streams count as local, and that the uplink's limits leave only those alone."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

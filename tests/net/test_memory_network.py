@@ -1,7 +1,5 @@
 """`peer.net.memory_network` features beyond the network contract: killed peers and partitions."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

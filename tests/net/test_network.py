@@ -1,7 +1,5 @@
 """`peer.net.network`: announced addresses, ports, and detection of duplicate identities."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Paced streams over the in-memory network: what their users see, and what a partner can do with timestamps."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator

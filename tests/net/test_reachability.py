@@ -1,7 +1,5 @@
 """`peer.net.reachability`: how a peer infers its reachability from dial-backs."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

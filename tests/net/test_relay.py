@@ -1,7 +1,5 @@
 """`peer.net.relay` and `peer.net.nat_traversal` over gRPC on loopback: peers that connect through a third peer."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

@@ -1,7 +1,5 @@
 """`peer.net.dht`: signed values round-trip, and invalid ones are refused with a reason."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from dataclasses import replace

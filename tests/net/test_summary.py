@@ -1,7 +1,5 @@
 """Serialization and validation of state summaries."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """`peer.net.identity`: attacks on the identity of a peer, over real TLS on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import socket

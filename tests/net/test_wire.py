@@ -1,7 +1,5 @@
 """The generated stubs match protoc's output for proto/peer.proto, and support all versions in pyproject.toml."""
 
-from __future__ import annotations
-
 import ast
 import re
 import tomllib

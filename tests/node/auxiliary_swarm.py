@@ -1,7 +1,5 @@
 """A swarm of library peers and auxiliary peers on the virtual clock, which trains a noisy quadratic."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A network for in-process daemons, with records on a `MemoryHub` and streams over gRPC with TLS."""
 
-from __future__ import annotations
-
 from peer.net.base import Serve, Stream
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.identity import Identity

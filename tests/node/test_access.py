@@ -1,7 +1,5 @@
 """Without a link, a stranger gets nothing from a run that has an organizer. An invitation admits one identity."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from dataclasses import replace

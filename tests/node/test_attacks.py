@@ -1,7 +1,5 @@
 """What a member or a stranger cannot do to the life cycle of a run, with real swarms on the virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from dataclasses import replace

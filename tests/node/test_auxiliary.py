@@ -1,14 +1,12 @@
 """Auxiliary peers mix the swarm, keep to their limits, and can fail or lie. The peers run on the virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import torch
@@ -22,10 +20,9 @@ from peer.system import runtime
 from tests.node.auxiliary_swarm import RUN, SERVERS, STEP_S, AuxiliarySwarm
 
 SERVER, SECOND = SERVERS
-T = TypeVar("T")
 
 
-def play(folder: Path, scenario: Callable[[AuxiliarySwarm], Awaitable[T]], **options: Any) -> T:
+def play[T](folder: Path, scenario: Callable[[AuxiliarySwarm], Awaitable[T]], **options: Any) -> T:
     async def main() -> T:
         swarm = AuxiliarySwarm(folder, **options)
         try:

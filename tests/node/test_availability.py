@@ -1,7 +1,5 @@
 """Training availability: pauses, allowed hours, the monthly quota, and other programs on the GPU."""
 
-from __future__ import annotations
-
 import os
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The organizer's clock corrects a run's signed start, and nothing that a member reports does."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Peers whose speeds differ up to a thousandfold agree on the count, and keep the model with the most work."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

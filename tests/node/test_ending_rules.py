@@ -1,7 +1,5 @@
 """`peer.node.ending`, step by step: which final models still vote, and how long a peer waits."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A member that overstates its speed cannot use up the token budget, and is reported."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A model that training has ruined is never a success, also when the script is run again."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

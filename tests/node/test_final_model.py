@@ -1,7 +1,5 @@
 """A run has one final model: nobody succeeds on a second one while the public node knows the first."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A peer that has not measured its speed yet does not lose its work in its first exchange."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

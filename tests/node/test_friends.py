@@ -1,7 +1,5 @@
 """Friends who each bring their own data, and who are not always online together."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Peers with a full or read-only disk keep training, report it once, and resume saving when possible."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

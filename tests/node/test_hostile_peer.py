@@ -1,7 +1,5 @@
 """A malicious peer over gRPC and TLS: invalid requests, replayed offers, and stream flooding."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The last holder of a model is told that nobody can join once it has left."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A peer that is done first neither ends the run too early, nor leaves a partner that still needs it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

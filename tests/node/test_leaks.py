@@ -1,7 +1,5 @@
 """Hundreds of in-process gRPC exchanges, half of which fail, leak no memory, threads or files."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """A node passes through the documented phases, and loses no step however it is stopped and whichever task fails."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Collection, Coroutine

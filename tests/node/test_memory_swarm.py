@@ -1,7 +1,5 @@
 """Daemons on an in-memory network: they train, exchange, join late, fall behind, pause and leave."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

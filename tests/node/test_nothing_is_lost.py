@@ -1,7 +1,5 @@
 """End-to-end tests of common situations in which a swarm could lose its trained model."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """A partition does not hold up training, and a daemon that stays cut off until the end confirms no model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

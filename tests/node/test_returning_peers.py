@@ -1,7 +1,5 @@
 """Peers that return or join find the furthest model, even if a faulty member has spoiled it while they were away."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,13 +1,10 @@
 """A server keeps the run's history, and serves the rollbacks of an organizer whose home never trains."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
-from typing import TypeVar
 from unittest.mock import patch
 
 import pytest
@@ -38,7 +35,6 @@ from tests.support.script import Script
 
 pytestmark = pytest.mark.virtual
 
-T = TypeVar("T")
 
 SERVER, ANN, BEN, EVE = (each * 32 for each in "sabe")
 ROUND_S, STEP_S = 20.0, 5.0
@@ -92,7 +88,7 @@ class MemorySession(Session):
     def addresses(self) -> list[str]:
         return ["hub"]
 
-    def connect(self, work: Callable[[Network], Awaitable[T]]) -> T:
+    def connect[T](self, work: Callable[[Network], Awaitable[T]]) -> T:
         async def run() -> T:
             network = MemoryNetwork(self.hub, "laptop")
             await network.start(lambda _: asyncio.sleep(0))

@@ -1,7 +1,5 @@
 """No peer succeeds with a model that it could not save, or while it knows that another one holds more work."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The end of a run whose sweeps take minutes and whose downloads take most of an hour, as with a large model."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Dead, unreachable and partitioned peers; the remaining peers keep training and exchanging."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The organizer announces a version: the peers of other versions save and stop, and the server informs latecomers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A model is confirmed only by the weights of a majority, whatever the order in which peers come and go."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Protocol version skew: messages name both versions, and a reported version stops no peer that can train."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from dataclasses import replace

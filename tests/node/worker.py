@@ -1,7 +1,5 @@
 """A script whose weights show how far it has been trained, and whose speed a test chooses."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 

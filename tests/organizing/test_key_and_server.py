@@ -1,7 +1,5 @@
 """A run whose organizer has only a key and a server, with real processes. Tests that share a run go in order."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

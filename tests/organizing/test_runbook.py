@@ -1,7 +1,5 @@
 """The runbook of docs/organizing.md, executed from the page's text with real processes. The tests go in order."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

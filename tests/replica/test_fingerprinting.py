@@ -1,7 +1,5 @@
 """Fingerprints estimate the true distance between models, whatever form their difference takes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Overfitting and exploding losses raise alarms, and noise does not."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

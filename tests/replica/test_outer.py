@@ -1,7 +1,5 @@
 """The outer step and its rule, tested against torch's Nesterov SGD and the documented properties."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """A replica that believes itself to be in a swarm: the outer rule with a user's optimizer, and the work weight."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import replace

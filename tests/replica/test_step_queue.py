@@ -1,7 +1,5 @@
 """`peer.replica.step_queue`: jobs that run between training steps."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from functools import partial

@@ -1,7 +1,5 @@
 """`peer.replica.temporary_copy`: copies of a model in memory, or on disk if memory is scarce."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

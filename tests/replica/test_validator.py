@@ -1,7 +1,5 @@
 """`peer.replica.validator` and `peer.progress.validation`: the validation loss, its cost, and its alarms."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """`peer.replica.weights_lock`: the order of reads and updates, between threads and between streams."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

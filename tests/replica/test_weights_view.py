@@ -1,7 +1,5 @@
 """Exchanges read the weights during training: without copies, under the weights lock."""
 
-from __future__ import annotations
-
 import math
 import threading
 

@@ -1,7 +1,5 @@
 """`peer.run.amendment_store`: peers follow the newest amendment that the run's organizer has signed."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A home keeps its run if a release changes the fields or the defaults of a definition, but not if its user does."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The organizer's amendments: their learning rate schedules, and daemons that follow them."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The learning rate schedule, tested against closed forms."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

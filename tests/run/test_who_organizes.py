@@ -1,7 +1,5 @@
 """Whoever defines a run is its organizer, and peers that name an existing run share it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

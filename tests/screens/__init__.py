@@ -3,8 +3,6 @@
 After changing a screen, run its test with `UPDATE_SCREENS=1`, and review the difference.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

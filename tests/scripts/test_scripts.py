@@ -1,7 +1,5 @@
 """Five scripts in other people's habits, ported by the checklist of docs/library.md, as real processes."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

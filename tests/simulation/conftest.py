@@ -1,7 +1,5 @@
 """Fixtures that stop the simulated peers after a test."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 

@@ -1,7 +1,5 @@
 """Runs `peer simulate` in-process or as a subprocess, with a short text and a tiny model."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`Synchronous` against torch's SGD, plain training and closed forms."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

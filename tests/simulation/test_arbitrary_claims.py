@@ -3,13 +3,11 @@
 All peers are simulated, and the liar's network falsifies its messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from functools import reduce
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
@@ -43,8 +41,6 @@ from tests.support.memory_swarm import CORPUS
 
 pytestmark = pytest.mark.slow
 
-M = TypeVar("M", bound=Message)
-S = TypeVar("S", bound=Stream)
 Lies = dict[str, Any]
 """Values that replace the true ones, keyed by a path such as "Record.summary.round"."""
 
@@ -87,7 +83,7 @@ LIES = st.lists(
 ).map(dict)
 
 
-def falsify(message: M, lies: Lies) -> M:
+def falsify[M: Message](message: M, lies: Lies) -> M:
     for path, value in lies.items():
         kind, *parents, name = path.split(".")
         if kind == type(message).__name__:
@@ -123,7 +119,7 @@ class LyingNetwork(MemoryNetwork):
         kept = {name: getattr(member, name) for name in ("run_id", "peer_id", "addresses", "expires_s")}
         return await super().publish(replace(false, **kept))
 
-    def _falsify_messages(self, stream: S) -> S:
+    def _falsify_messages[S: Stream](self, stream: S) -> S:
         send = stream.send
 
         async def send_false(message: peer_pb2.Message, timeout_s: float) -> None:

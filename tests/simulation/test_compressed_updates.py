@@ -1,7 +1,5 @@
 """The baselines' compressed updates against hand-computed values and message sizes."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Settings and TOML grids resolve to complete experiments; errors name the key and the expected value."""
 
-from __future__ import annotations
-
 import tomllib
 from dataclasses import replace
 from pathlib import Path

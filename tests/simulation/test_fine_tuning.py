@@ -1,7 +1,5 @@
 """Simulated fine-tuning: a pretrained model, adapters, and peers with data of their own."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import replace

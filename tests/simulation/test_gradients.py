@@ -1,7 +1,5 @@
 """`BatchedGradients` against an ordinary backward pass through each peer's own model."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Honest peers that differ from the others keep taking part, and are not reported."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Transfer times, tested against closed forms; churn, tested against its Markov chain's stationary distribution."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from itertools import pairwise

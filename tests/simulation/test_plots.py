@@ -1,7 +1,5 @@
 """Plotted lines match their data, and plots are written to files."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from pathlib import Path

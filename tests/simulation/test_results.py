@@ -1,7 +1,5 @@
 """Result files round-trip, and comparison rows match hand-computed means and differences."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """End-to-end simulations with `runner`, their measurements against `measure_losses`, and grid jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Real peers in the simulator: time, churn, the outer step and the final averaging."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

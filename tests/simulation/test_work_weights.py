@@ -1,7 +1,5 @@
 """Weighting peers by their work: conservation of the weighted mean, partner selection, and the outer rule."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import replace

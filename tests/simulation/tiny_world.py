@@ -1,7 +1,5 @@
 """Tiny simulations, and a plain torch training loop to compare them with."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Literal

@@ -4,8 +4,6 @@ It has its own network, because it runs jobs as root without authentication, and
 outlives it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

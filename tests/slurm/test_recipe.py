@@ -1,7 +1,5 @@
 """examples/slurm.sbatch on a real Slurm cluster."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Donors that serve a state without training, and faults to inject into their messages."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import tempfile

@@ -1,7 +1,5 @@
 """A peer that only downloads and measures states."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

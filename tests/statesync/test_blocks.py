@@ -1,7 +1,5 @@
 """The encoding of a state and its file: size, rounding errors, and what remains after a crash."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Ranking of donors."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from peer.net.records.member import Claims, Member

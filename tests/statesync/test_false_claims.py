@@ -1,7 +1,5 @@
 """A faulty member or a minority cannot stall a peer."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path
@@ -37,7 +35,7 @@ async def test_a_stranger_cannot_chase_a_peer_between_shards(tmp_path: Path) -> 
         await swarm.members("ben").refresh()
         await swarm.train(1, "ben")
     await swarm.stop()
-    assert 1 <= sum(map(int.__ne__, shards, shards[1:])) <= MAX_SHARD_CHANGES
+    assert 1 <= sum(map(int.__ne__, shards, shards[1:], strict=False)) <= MAX_SHARD_CHANGES
 
 
 # ---------------------------------------------------------------- stalling

@@ -1,7 +1,5 @@
 """`peer.statesync.fetcher`: a download uses several donors, survives failures, and is not spoiled by one of them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """A server gets a run's definition from its organizer, and only the one that its link names."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

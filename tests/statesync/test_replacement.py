@@ -1,7 +1,5 @@
 """`peer.statesync.replacement`: the model with the most work wins, unless it measures worse."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

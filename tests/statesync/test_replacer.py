@@ -1,7 +1,5 @@
 """`peer.statesync.replacer`: a replaced state is complete, and keeps what belongs to the peer itself."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`peer.statesync.run_config`: any peer serves the run's definition, and forged definitions are refused."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """`peer.statesync.server`: what a donor serves, and what its readers can make it do."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A download counts for as long as the peer keeps straying."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

@@ -1,7 +1,5 @@
 """`peer.statesync.sync`: a peer finds a donor and reaches the swarm's round despite failures."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Headless Chromium, driven by selenium."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -4,8 +4,6 @@ They keep the rules that the sources of gnome-session, gnome-settings-daemon, Po
 inhibitor prevents which kind of sleep, and when an inhibitor ends.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import shutil

@@ -1,7 +1,5 @@
 """Lets a test lie about the progress of a model."""
 
-from __future__ import annotations
-
 from peer.membership.work_counter import WorkCounter
 from peer.replica.replica import Replica
 

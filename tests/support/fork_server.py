@@ -5,8 +5,6 @@ imports peerloom itself, and has its own process group, environment, signal hand
 server of `multiprocessing`, this one also preserves the interpreter's shutdown, which the library uses to save at exit.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import gc

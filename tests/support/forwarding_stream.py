@@ -1,7 +1,5 @@
 """A stream that delegates to another stream; `FaultyStream` adds faults."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 from peer.net.base import Stream

@@ -1,7 +1,5 @@
 """Starts the ranks of a torch.distributed job with torchrun's environment variables, but without its supervision."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

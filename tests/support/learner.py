@@ -1,7 +1,5 @@
 """A script whose loss keeps falling for thousands of steps, so that it shows how well a swarm trains."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

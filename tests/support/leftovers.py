@@ -5,8 +5,6 @@
 Processes are recognized by an environment variable, which they keep when they are orphaned or start their own session.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 The network predicts the next letter of Shakespeare from the last six. A peer costs about 0.15 CPU seconds per round.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import os

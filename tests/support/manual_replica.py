@@ -1,7 +1,5 @@
 """A real replica with a few tensors and no model, on a virtual clock controlled by the test."""
 
-from __future__ import annotations
-
 import asyncio
 
 import torch

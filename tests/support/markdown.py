@@ -1,7 +1,5 @@
 """Sections and tables of the pages in docs/."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]

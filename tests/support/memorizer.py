@@ -1,7 +1,5 @@
 """A member that has fitted its model to the public validation set, and reports that the run is nearly over."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

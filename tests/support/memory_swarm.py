@@ -10,15 +10,13 @@ In a test that is marked `virtual`, each peer is a `VirtualProcess`. Sockets and
 daemons run, and on which a step takes milliseconds. For real processes, see `tests.support.process_swarm`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -42,7 +40,6 @@ from tests.support.messages import collect_messages
 # Training threads keep the priority of concurrent tests; otherwise they take minutes on a busy machine.
 daemon_module.lower_priority = lambda: None  # type: ignore[attr-defined]
 
-T = TypeVar("T")
 DEVICE = os.environ.get("PEER_TEST_DEVICE", "cpu")
 DEADLINE_S = 180.0
 VIRTUAL_DEADLINE_S = 3600.0
@@ -111,7 +108,7 @@ class MemorySwarm:
         """Return the member list of a peer."""
         return self.peers[name].swarm.node.members
 
-    async def between_steps(self, name: str, job: Callable[[State], T]) -> T:
+    async def between_steps[T](self, name: str, job: Callable[[State], T]) -> T:
         """Run a job on a peer's training thread."""
         replica = self.node(name).replica
         return await asyncio.wait_for(replica.queue.run(lambda _: job(replica.state)), _deadline_s())

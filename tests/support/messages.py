@@ -1,7 +1,5 @@
 """Captures the messages of the `peer` logger."""
 
-from __future__ import annotations
-
 import logging
 
 

@@ -7,8 +7,6 @@
 For peers on the virtual clock, see `tests.support.memory_swarm`.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """Kills the processes of a test if pytest itself is killed and cannot run its teardown."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterable
 

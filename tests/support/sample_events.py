@@ -1,7 +1,5 @@
 """Sample events, and homes whose logs contain them."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """A user's training script with a real `peer.Swarm`, in a virtual process. Its tests must be marked `virtual`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs the commands and writes the files shown on a documentation page."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

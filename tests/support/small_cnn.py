@@ -1,7 +1,5 @@
 """A model with features that language models lack: convolutions, BatchNorm, and a frozen parameter."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

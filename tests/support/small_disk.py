@@ -1,7 +1,5 @@
 """Disk faults: full, read-only, full during a write, and corrupted."""
 
-from __future__ import annotations
-
 import resource
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A machine with less memory, as psutil reports it."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import psutil

@@ -4,8 +4,6 @@ A step sleeps, and pulls a part of the weights toward a target that all peers sh
 the distance from that target. There are no gradients, so partners are not scored. Everything else is real.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -1,7 +1,5 @@
 """Random tensors, and exchanges between two dictionaries of tensors without a network."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

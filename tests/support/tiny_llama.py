@@ -1,7 +1,5 @@
 """A random Llama of a few thousand parameters with a byte-level tokenizer, as a base model for TRL."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -1,7 +1,5 @@
 """Polling for conditions set by other threads."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """`peer.system.cpu`: torch thread counts and thread priorities."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import posix

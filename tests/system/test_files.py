@@ -1,7 +1,6 @@
 """`peer.system.files`: atomic writes on a full disk, and the advice for disk errors."""
 
-from __future__ import annotations
-
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -34,14 +33,15 @@ def test_output_to_a_file_continues_once_there_is_room_again(small_disk: SmallDi
         printer = Printer(file)
         printer.print("one")
         small_disk.fill()
-        for _ in range(3):
-            printer.print("lost " * 2000)
+        for number in range(100):
+            printer.print(f"line {number}: " + "lost " * 2000)
         small_disk.free()
         printer.print("two")
     text = path.read_text()
     assert text.startswith("one\n")
     assert text.endswith("two\n")
-    assert len(text) < 8192  # lost lines are not repeated
+    late = re.findall(r"line \d+:", text)  # Python's buffer holds some lines back.
+    assert len(late) == len(set(late)) < 100
 
 
 def test_read_only_disk_is_distinguished_from_a_full_one(small_disk: SmallDisk) -> None:

@@ -1,7 +1,5 @@
 """A forked program behaves like one that was started with `subprocess`."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`peer.system.gpu_usage`: detection of other processes on the GPU, tested with a fake NVML."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import signal

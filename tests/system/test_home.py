@@ -1,7 +1,5 @@
 """`peer.system.home`: creation, the lock between processes, and the pause flag."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import stat

@@ -1,7 +1,5 @@
 """The commands that messages recommend suit the way in which peerloom was installed, and need no download address."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys
@@ -25,7 +23,7 @@ def test_each_kind_of_installation_gets_a_release_in_its_own_way() -> None:
     ):
         command, comment = installation.release_command("0.7.1").split("  # ")
         assert command == expected and "0.7.1" in comment
-    assert MANAGED.torch_command("2.13.0", "cu126") == installer_command("--torch", "cu126")
+    assert MANAGED.torch_command("2.16.0", "cu132") == installer_command("--torch", "cu132")
 
 
 @pytest.mark.parametrize("release", ["0.7.1; rm -r ~", "../../../eve/peerloom", "0.7.1\n", "!!"])

@@ -1,7 +1,5 @@
 """`tests.support.leftovers`, with which `make test-all` checks that it leaves no process behind."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`peer.system.cpu`: a step reuses the previous step's memory, as measured by page faults."""
 
-from __future__ import annotations
-
 import platform
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`peer.system.memory`: the limits of control groups."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import psutil

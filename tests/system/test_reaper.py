@@ -1,7 +1,5 @@
 """The processes that a test starts do not outlive a killed pytest."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

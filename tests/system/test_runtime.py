@@ -1,7 +1,5 @@
 """Virtual threads behave like real ones, and the library takes time, randomness and threads only from its runtime."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import re

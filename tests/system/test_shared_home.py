@@ -1,7 +1,5 @@
 """Several hosts use one folder, on a file system whose locks each host keeps to itself."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

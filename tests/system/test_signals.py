@@ -1,7 +1,5 @@
 """`peer.system.signals`: counting and handling of shutdown signals."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
@@ -138,13 +136,7 @@ def test_an_interrupt_in_a_finalizer_is_not_lost() -> None:
         work()
 
 
-def test_an_exit_leaks_no_semaphore_with_the_start_method_of_python_3_14() -> None:
-    script = (
-        "import multiprocessing, tqdm\n"
-        "from peer.system.signals import exit_process\n"
-        "multiprocessing.set_start_method('forkserver')\n"
-        "tqdm.tqdm.get_lock()\n"
-        "exit_process(0)\n"
-    )
+def test_an_exit_leaks_no_semaphore() -> None:
+    script = "import tqdm\nfrom peer.system.signals import exit_process\ntqdm.tqdm.get_lock()\nexit_process(0)\n"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")

@@ -1,7 +1,5 @@
 """`peer.system.sleep`: an idle machine stays awake, and its owner remains in charge."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Workers do not outlive the process that has started them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """No task outlives its block, and no exception is dropped, not even that of a task that is being cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

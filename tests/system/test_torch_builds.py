@@ -1,7 +1,5 @@
 """Each card gets a build of torch that has kernels for it and runs with its driver."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -11,7 +9,8 @@ import torch
 
 from peer.system.installation import Installation
 from peer.system.torch_builds import (
-    CUDA_BUILDS,
+    CUDA_BUILD,
+    CUDA_CAPABILITIES,
     TORCH_VERSION,
     GraphicsCard,
     advise_on_unused_gpus,
@@ -36,19 +35,17 @@ RADEON = GraphicsCard("AMD", "AMD GPU")
     [
         ([], "cpu"),
         ([GTX_780], "cpu"),
-        ([GTX_1080], "cu126"),
-        ([RTX_3060], "cu130"),
-        ([RTX_5090], "cu130"),
-        ([replace(RTX_3060, driver=535)], "cu126"),
-        ([replace(RTX_5090, driver=570)], "cu129"),
-        ([replace(RTX_3060, driver=470)], "cu130"),
-        ([replace(GTX_1080, driver=470)], "cu126"),
-        ([NO_DRIVER], "cu130"),
-        ([RTX_3060, GTX_1080], "cu126"),
-        ([GTX_1080, RTX_5090], "cu130"),
-        ([RADEON], "rocm7.2"),
-        ([RTX_3060, RADEON], "cu130"),
-        ([GTX_780, RADEON], "rocm7.2"),
+        ([GTX_1080], "cpu"),
+        ([RTX_3060], "cu132"),
+        ([RTX_5090], "cu132"),
+        ([replace(RTX_3060, driver=535)], "cu132"),
+        ([replace(RTX_3060, driver=535), RADEON], "rocm10.0"),
+        ([NO_DRIVER], "cu132"),
+        ([RTX_3060, GTX_1080], "cu132"),
+        ([GTX_1080, RTX_5090], "cu132"),
+        ([RADEON], "rocm10.0"),
+        ([RTX_3060, RADEON], "cu132"),
+        ([GTX_780, RADEON], "rocm10.0"),
     ],
 )
 def test_the_build_suits_the_cards_and_the_driver(gpus: list[GraphicsCard], build: str) -> None:
@@ -58,29 +55,30 @@ def test_the_build_suits_the_cards_and_the_driver(gpus: list[GraphicsCard], buil
 def test_the_builds_are_those_of_the_pinned_torch() -> None:
     assert f"\ntorch=={TORCH_VERSION}\n" in (ROOT / "constraints.txt").read_text()
     if torch.__version__.partition("+")[0] == TORCH_VERSION:
-        for build in CUDA_BUILDS:
-            kernels = torch.cuda.PYTORCH_RELEASES_CODE_CC[f"{build.name[2:4]}.{build.name[4]}"]["x86_64"]
-            assert (build.min_capability, build.max_capability[0]) == (divmod(min(kernels), 10), max(kernels) // 10)
+        kernels = torch.cuda.PYTORCH_RELEASES_CODE_CC[f"{CUDA_BUILD[2:4]}.{CUDA_BUILD[4]}"]["x86_64"]
+        oldest, newest = CUDA_CAPABILITIES
+        assert (oldest, newest[0]) == (divmod(min(kernels), 10), max(kernels) // 10)
 
 
 @pytest.mark.parametrize(
     ("gpu", "installed", "steps"),
     [
-        (GTX_1080, "cu130", {"+cu126"}),
-        (RTX_3060, "cpu", {"+cu130"}),
-        (RTX_3060, "cu130", {"nvidia-smi"}),
-        (NO_DRIVER, "cu130", {"version 580"}),
-        (replace(GTX_1080, driver=470), "cu130", {"version 525", "+cu126"}),
-        (RADEON, "cu130", {"+rocm7.2"}),
-        (RADEON, "rocm7.2.26015", {"usermod"}),
-        (GTX_780, "cu130", set()),
+        (GTX_1080, "cu132", set()),
+        (RTX_3060, "cpu", {"+cu132"}),
+        (RTX_3060, "cu132", {"nvidia-smi"}),
+        (NO_DRIVER, "cu132", {"version 580"}),
+        (replace(RTX_3060, driver=570), "cu132", {"version 580"}),
+        (replace(RTX_3060, driver=570), "cpu", {"version 580", "+cu132"}),
+        (RADEON, "cu132", {"+rocm10.0"}),
+        (RADEON, "rocm10.0.26015", {"usermod"}),
+        (GTX_780, "cu132", set()),
     ],
 )
 def test_the_advice_has_the_steps_that_are_needed_and_no_others(
     gpu: GraphicsCard, installed: str, steps: set[str]
 ) -> None:
     advice = advise_on_unused_gpus([gpu], installed, Installation("pip install"))
-    known = ("+cu126", "+cu130", "+rocm7.2", "+cpu", "version 525", "version 580", "nvidia-smi", "usermod")
+    known = ("+cu132", "+rocm10.0", "+cpu", "version 580", "nvidia-smi", "usermod")
     assert {step for step in known if step in advice} == steps
 
 

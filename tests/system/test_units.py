@@ -1,7 +1,5 @@
 """`peer.system.units` parses rates and sizes, and refuses ambiguous ones with the expected format."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

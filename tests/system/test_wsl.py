@@ -1,7 +1,5 @@
 """WSL is recognized by the files that its kernels provide."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Fixtures that skip tests if the emulated network is unavailable, naming the missing prerequisite."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

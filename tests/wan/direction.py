@@ -1,7 +1,5 @@
 """One direction of a host's connection, modelled from packet sizes and times without a clock."""
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.wan.lines import Line

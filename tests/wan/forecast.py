@@ -1,7 +1,5 @@
 """Random fault schedules for `benchmarks/storm.py`, determined by a seed."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Literal, get_args

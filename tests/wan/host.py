@@ -3,8 +3,6 @@
 The namespace and device exist as long as this process holds them or any process runs inside.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

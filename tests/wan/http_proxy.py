@@ -1,7 +1,5 @@
 """An HTTP proxy on port 3128 that, like most, requires a password and tunnels only to port 443."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from base64 import b64encode

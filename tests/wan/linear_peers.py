@@ -7,8 +7,6 @@ If FOLDER/suspends exists, SIGSTOP acts like a suspend: the monotonic clock omit
 a night ahead once FOLDER/morning exists.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

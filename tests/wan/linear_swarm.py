@@ -1,7 +1,5 @@
 """Runs the processes of `tests.wan.linear_peers` on the hosts of a `NatTopology`."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Connection parameters of the emulated hosts."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ each phase, and begins the next one when it reads a line. The last line has its 
 It has to work with earlier versions of peerloom too.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import multiprocessing

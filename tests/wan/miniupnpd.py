@@ -1,7 +1,5 @@
 """Runs the real miniupnpd on a router of a `NatTopology`, with either of its firewall backends."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

@@ -9,8 +9,6 @@ processes and namespaces are removed when the parent process exits for any reaso
 documentation ranges (RFC 5737, RFC 3849); hosts behind routers have private addresses.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Anonymous network namespaces. Requires Linux and root."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Packets in transit between hosts connected to an unlimited backbone, without a clock or sockets."""
 
-from __future__ import annotations
-
 import math
 import socket
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ them. Its input is JSON Lines: `Lines`, then commands ["traffic", host] or ["set
 answered with {"result": …} or {"error": message}. All processes on the hosts are killed when the parent exits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Daemons on an emulated WAN: an uplink that is saturated, and one that is shared with a household."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

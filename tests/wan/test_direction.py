@@ -1,7 +1,5 @@
 """`Direction`, tested against hand-computed times and with property-based tests."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 

@@ -1,13 +1,11 @@
 """`peer.net.upnp` against the real miniupnpd. The oracle is a TCP connection from a public host."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Coroutine, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -19,7 +17,6 @@ from tests.wan.nat_topology import HOST_ADDRESS, NatTopology, missing_requiremen
 
 pytestmark = pytest.mark.realtime
 
-T = TypeVar("T")
 PORT = 7700
 
 
@@ -30,7 +27,7 @@ class Household:
         self.host = internet.host(behind="symmetric")
         self._stranger = internet.host()
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         with self.host.entered():
             return asyncio.run(work)
 

@@ -1,7 +1,5 @@
 """`Relay` on a virtual clock, tested against hand-computed times."""
 
-from __future__ import annotations
-
 import math
 import socket
 import struct

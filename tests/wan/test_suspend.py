@@ -1,7 +1,5 @@
 """A machine is suspended while a friend trains on, with real processes and NAT."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`Wan` with real programs: latency, traffic counters, and process cleanup."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

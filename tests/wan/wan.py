@@ -1,7 +1,5 @@
 """Public interface of the emulated WAN."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

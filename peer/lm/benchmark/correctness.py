@@ -1,7 +1,5 @@
 """Checks that a device computes the same values as the CPU."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The results of the checks of `peer benchmark`, and the report that a user can publish."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

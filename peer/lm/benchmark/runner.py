@@ -1,7 +1,5 @@
 """Chooses the checks of `peer benchmark` for this machine, and runs them."""
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import logging

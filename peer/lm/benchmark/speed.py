@@ -1,7 +1,5 @@
 """Measures the speed and the memory of training, and the time that exchanges take from it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

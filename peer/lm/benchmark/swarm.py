@@ -1,7 +1,5 @@
 """Trains a small model with two processes over the real network stack, and compares its loss with that of CPUs."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Sequence

@@ -1,14 +1,12 @@
 """A peer that trains a language model for a check, as `peer join` would."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any
 
 from peer.events import TaskInfo
 from peer.lm.daemon.config import Config
@@ -22,8 +20,6 @@ from peer.optimizer import Optimizer
 from peer.replica.replica import Replica
 from peer.swarm import Swarm
 from peer.system.home import Home
-
-T = TypeVar("T")
 
 TIMEOUT_S = 300.0
 """Time to wait for a step, the first of which may include compilation."""
@@ -54,7 +50,7 @@ class TrainingPeer:
         """Take an inner step."""
         self.trainer.step(self.optimizer)
 
-    def train_during(self, work: Callable[[Replica], T]) -> T:
+    def train_during[T](self, work: Callable[[Replica], T]) -> T:
         """Take steps while `work` runs in another thread, as exchanges do, and return its result."""
         working: Future[T] = Future()
 

@@ -1,7 +1,5 @@
 """The `peer auxiliary` daemon, which averages the model of any run on a server without a GPU."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import tempfile

@@ -4,8 +4,6 @@ Settings come from two places: the command line, and HOME/config.toml, which it 
 options that describe this machine to that file, so that they need to be given only once.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """The `peer join` daemon, which trains a language model through the library's public API."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -3,8 +3,6 @@
 The checks are read-only. They do not write to the home directory, publish DHT records or download the training state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

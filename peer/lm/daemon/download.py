@@ -1,7 +1,5 @@
 """Download a run's manifest and the base model of a LoRA run, without joining the run."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

@@ -1,7 +1,5 @@
 """Keeps a home that has trained on a GPU from going on with the CPU, by waiting until the GPU works again."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Waits until a new run's datasets can be reached on the Hugging Face Hub."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The first losses are stored in HOME/baseline.json, because the weights on which they were measured are not kept.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

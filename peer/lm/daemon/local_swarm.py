@@ -4,8 +4,6 @@ The processes are started with the same commands as in a real deployment and are
 logs and checkpoints.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 import tempfile

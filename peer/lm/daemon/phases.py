@@ -1,7 +1,5 @@
 """Keeps a running peer on the data that the organizer has chosen with `peer run amend --data`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -76,7 +74,7 @@ class PhasedSample:
     def _measure(self, phases: Phases) -> Iterator[float]:
         try:
             sample = self.select(phases)
-        except (ConfigError, Unreachable):
+        except ConfigError, Unreachable:
             return
         yield from sample()
 

@@ -1,7 +1,5 @@
 """Reports the plan, progress and estimated duration of a run."""
 
-from __future__ import annotations
-
 import logging
 import math
 import shlex

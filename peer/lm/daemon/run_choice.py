@@ -1,7 +1,5 @@
 """Turns the options that define a run into a manifest, and checks them against an existing one."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

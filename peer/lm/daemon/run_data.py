@@ -5,8 +5,6 @@ these files only in the paths specified by the user. Likewise, it reads a Hub da
 user has named it or organizes the run, because what a peer trains on reaches the other members through its deltas.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import math

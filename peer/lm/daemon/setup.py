@@ -3,8 +3,6 @@
 The model, its initial weights and the data are loaded without contacting other peers.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Selects the run when `peer join` starts and saves the run and its settings in the home directory."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

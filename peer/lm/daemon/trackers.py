@@ -3,8 +3,6 @@
 TensorBoard and Weights & Biases run in separate threads and never delay or stop training.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import logging
@@ -178,6 +176,6 @@ def _has_wandb_account(url: str) -> bool:
         return True
     try:
         hosts = netrc.netrc(os.environ.get("NETRC")).hosts
-    except (OSError, netrc.NetrcParseError):
+    except OSError, netrc.NetrcParseError:
         return False
     return urlsplit(url).netloc in hosts

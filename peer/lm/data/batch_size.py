@@ -1,7 +1,5 @@
 """Fits the batch of a fine-tuning run to its data, which may be very small or have long conversations."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Undoes what saving a table does to its cells and column names, so that every format yields the same records."""
 
-from __future__ import annotations
-
 import ast
 import json
 import math

@@ -1,7 +1,5 @@
 """Reads the records of CSV and TSV files, each with the line on which it begins."""
 
-from __future__ import annotations
-
 import csv
 import io
 import itertools

@@ -1,7 +1,5 @@
 """Decides which files of a folder or a glob are trained on, from their names alone."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

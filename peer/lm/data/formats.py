@@ -4,8 +4,6 @@
 `BadRow`.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import itertools
@@ -344,7 +342,7 @@ def _table_units(file: File, reader: RecordReader, footer: parquet.FileMetaData 
 def _parse_table_row(reader: RecordReader, record: pyarrow.StructScalar) -> Row:
     try:
         row = _decode_json_fields(record.as_py(), record.type)
-    except (JSONDecodeError, RecursionError):
+    except JSONDecodeError, RecursionError:
         return BadRow("a field of the row is invalid JSON")
     return reader.read({name: without_nulls(each) if isinstance(each, list) else each for name, each in row.items()})
 

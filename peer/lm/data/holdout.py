@@ -1,7 +1,5 @@
 """Splits the rows of a source into training and validation rows. The split depends only on the tokens of the rows."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Sequence

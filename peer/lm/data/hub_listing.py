@@ -4,14 +4,12 @@ The shards and the validation set depend on every file, so the list comes from t
 repository's metadata may be incomplete.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 from urllib.parse import quote
 
 from pydantic import BaseModel, Field, TypeAdapter, ValidationError
@@ -22,9 +20,6 @@ from peer.lm.data.retries import SourceUnavailable, repeat
 from peer.lm.data.source import HubDataset
 from peer.lm.models.hub_client import LOGIN, reason
 from peer.system.files import write_atomically
-
-T = TypeVar("T")
-Stored = TypeVar("Stored", bound=BaseModel)
 
 MAX_PAGES = 2000
 """Limit on the pages of a listing. The Hub sends 1,000 entries per page."""
@@ -145,7 +140,7 @@ class Catalog:
             self._revisions[name, revision] = self._revisions[name, found.sha] = found
         return self._revisions[name, revision]
 
-    def _request(self, path: str, schema: type[T]) -> tuple[T, str]:
+    def _request[T](self, path: str, schema: type[T]) -> tuple[T, str]:
         response = self._client.request(path)
         try:
             return TypeAdapter(schema).validate_json(response.body), response.next_query
@@ -164,14 +159,14 @@ def _stored_path(name: str, commit: str, extension: str) -> Path:
     return cache_folder() / "listings" / f"{name.replace('/', '--')}@{commit}.{extension}"
 
 
-def _load(path: Path, schema: type[Stored]) -> Stored | None:
+def _load[Stored: BaseModel](path: Path, schema: type[Stored]) -> Stored | None:
     """Return the content of a file, or None if it is missing, damaged or of another version."""
     with suppress(OSError, ValidationError):
         return schema.model_validate_json(path.read_bytes())
     return None
 
 
-def _store(path: Path, content: Stored) -> Stored:
+def _store[Stored: BaseModel](path: Path, content: Stored) -> Stored:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(path, content.model_dump_json().encode(), lasting=False)

@@ -1,7 +1,5 @@
 """Sends the requests for datasets to the Hugging Face Hub, within its rate limits and the user's traffic limits."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping

@@ -4,8 +4,6 @@ The `datasets` library is not used, because it lists folders one by one and retr
 deadlines and traffic limits.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import io
@@ -21,6 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any
 from urllib.parse import quote
+
+lazy from fsspec.utils import glob_translate
 
 from peer.errors import ConfigError
 from peer.lm.data.hub_listing import Catalog, Subset, cache_folder
@@ -242,8 +242,6 @@ def _training_split(subset: Subset, names: Sequence[str]) -> list[str]:
     Files are selected by the glob patterns in the dataset card. If the card lists no data files, the Hub's naming
     conventions are used.
     """
-    from fsspec.utils import glob_translate
-
     globs: list[str] = []
     for entry in [subset.data_files] if isinstance(subset.data_files, str) else subset.data_files:
         if isinstance(entry, str):

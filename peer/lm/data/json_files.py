@@ -1,7 +1,5 @@
 """Reads the records of JSON Lines, of JSON arrays, and of the objects in which pandas and others save a whole table."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import json

@@ -4,8 +4,6 @@ A *layout* says which columns of a record hold its text, its conversation, or it
 TRL and axolotl are detected from the column names. Other layouts are given as SOURCE#ROLE=COLUMN,...
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

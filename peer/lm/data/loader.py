@@ -1,7 +1,5 @@
 """Opens data sources and combines them into a single stream of sequences according to their weights."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import math

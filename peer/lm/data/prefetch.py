@@ -1,7 +1,5 @@
 """Reads the windows of a streamed source ahead of training, in a background thread."""
 
-from __future__ import annotations
-
 import itertools
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Show training data as the model sees it, with the tokens that contribute to the loss marked."""
 
-from __future__ import annotations
-
 import itertools
 import re
 

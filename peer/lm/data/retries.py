@@ -4,17 +4,12 @@ The request is repeated below the file readers, which keep what they have read s
 the code above them, which says so with `waiting`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TypeVar
 
 from peer.system import runtime
-
-T = TypeVar("T")
 
 FIRST_RETRY_S = 0.5
 MAX_RETRY_S = 30.0
@@ -86,7 +81,7 @@ def backoff_s(failures: int) -> float:
     return min(FIRST_RETRY_S * 2.0 ** min(failures - 1, 32), MAX_RETRY_S)
 
 
-def repeat(request: Callable[[], T], serves_other_file: Callable[[], bool] | None = None) -> T:
+def repeat[T](request: Callable[[], T], serves_other_file: Callable[[], bool] | None = None) -> T:
     """Repeat a request until it succeeds.
 
     Args:

@@ -1,7 +1,5 @@
 """Counts the rows of a source that training cannot use in full, and refuses a source that consists mostly of them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 

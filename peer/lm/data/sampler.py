@@ -1,11 +1,9 @@
 """Sample training windows using a seed. Within an epoch, different shards read disjoint windows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,7 +11,6 @@ from numpy.typing import NDArray
 from peer.errors import ConfigError
 
 Ints = NDArray[np.int64]
-T = TypeVar("T")
 
 _GROUPS, _ASSIGNMENT, _OFFSETS, _ORDER = range(4)
 """Tags that are combined with the seed to derive independent permutations."""
@@ -208,7 +205,7 @@ def heldout_batches(tokens: Tokens, sequence_length: int, batch: int, limit: int
     return (np.asarray(tokens[index[at : at + batch]], np.int64) for at in range(0, chosen, batch))
 
 
-def batches_by_size(items: Iterable[T], size: Callable[[T], int], limit: int) -> Iterator[list[T]]:
+def batches_by_size[T](items: Iterable[T], size: Callable[[T], int], limit: int) -> Iterator[list[T]]:
     """Group consecutive items into batches with a total size of at most ``limit``.
 
     An item that exceeds the limit forms its own batch.

@@ -3,8 +3,6 @@
 In --data and in manifests, a source is written as SOURCE[#COLUMNS][@WEIGHT].
 """
 
-from __future__ import annotations
-
 import codecs
 import glob
 import io
@@ -16,6 +14,8 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from pathlib import Path
 from typing import IO
+
+lazy import pyarrow
 
 from peer.errors import ConfigError
 from peer.lm.data.file_selection import FileSelection, select_in_folder, select_training_split
@@ -279,10 +279,6 @@ class File:
         """Open the file for reading, decompressing it if necessary."""
         if not self.content.compression:
             return self.open()
-        # Unlike zstandard, pyarrow detects truncated files. It is imported lazily because the CLI uses this module to
-        # parse sources.
-        import pyarrow
-
         stream = pyarrow.CompressedInputStream(pyarrow.PythonFile(self.open(), mode="r"), self.content.compression)
         return io.BufferedReader(stream, 1 << 18)
 

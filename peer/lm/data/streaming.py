@@ -1,7 +1,5 @@
 """Stream large sources by sharding, tokenizing, and packing their documents into windows."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import logging
@@ -146,7 +144,7 @@ class Documents:
         """Return what becomes of a sample of the rows before packing, and the conversations among them."""
         row_filter = RowFilter(self.name, is_quiet=True)
         chosen = self._unit_groups()[0]
-        conversations = [np.empty(0, np.uint32)]
+        conversations: list[Tokens] = [np.empty(0, np.uint32)]
         for unit in chosen:
             characters = 0
             with suppress(*READ_ERRORS), refusing_malformed(unit):  # Training reports the other errors.

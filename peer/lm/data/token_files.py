@@ -1,7 +1,5 @@
 """Load corpora as memory-mapped token arrays, either from the token cache or from nanoGPT and llm.c .bin files."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import itertools

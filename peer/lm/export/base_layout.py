@@ -4,8 +4,6 @@ Transformers renames and fuses tensors when it loads a checkpoint. The same conv
 parameter at a time, and reverted after the parameter has been updated, so only one shard is ever held in memory.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The manifest that `peer export` writes next to a model or an adapter, and what a new run inherits from it."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Decide whether a home's latest checkpoint is the model of its run, which may have gone on without that home."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from peer.errors import Unreachable

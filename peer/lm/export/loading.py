@@ -1,7 +1,5 @@
 """Load a model from a checkpoint, from a model folder, or from the Hub."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Mapping

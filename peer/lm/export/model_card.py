@@ -1,11 +1,11 @@
 """The model card of an exported model."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+
+lazy from huggingface_hub import CardData
 
 from peer import __version__
 from peer.lm.data import source
@@ -132,8 +132,6 @@ def continues_adapter(run: Manifest) -> bool:
 
 def _metadata(run: Manifest, layout: Layout) -> str:
     """Return the YAML block from which the Hub reads a model's license and lineage."""
-    from huggingface_hub import CardData
-
     origin = run.lora or run.init or BaseFiles(files=())
     licenses = list(map(_one_line, origin.license or ()))
     metadata = CardData(

@@ -1,7 +1,5 @@
 """Write a model folder in transformers format, with the tokenizer, the manifest and a model card."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

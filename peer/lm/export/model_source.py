@@ -1,7 +1,5 @@
 """A model's tensors, together with where they came from and what is known about their quality."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ If the run has ended, that is the model on which it has ended, and no other. Unt
 work that the time allows and that does not measure as broken.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Measure the losses of weights before they are exported."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from pathlib import Path
@@ -108,7 +106,7 @@ class Verifier:
         try:
             with activity(_MEASURING):
                 loss = mean_loss(self._model, self._batches, self._device)
-        except (RuntimeError, IndexError):  # A buffer may hold indices that are out of range.
+        except RuntimeError, IndexError:  # A buffer may hold indices that are out of range.
             loss = math.nan
         measurement = replace(self._baseline, loss=loss)
         if measurement.is_broken and math.isfinite(loss) and self._training:

@@ -3,8 +3,6 @@
 The files name the modules of the base's full model, whereas a run names those of its text model.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import os

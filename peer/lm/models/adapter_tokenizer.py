@@ -4,8 +4,6 @@ A trainer may change the chat template and the special tokens. It saves them nex
 model's license, and sometimes without tokenizer.json. A run needs all of these files in one folder.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import tempfile

@@ -4,8 +4,6 @@ transformers passes the entries of tokenizer_config.json to a constructor, and s
 gets a temporary folder with only the entries that describe tokens. It never sees the chat template.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Mapping

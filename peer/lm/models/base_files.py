@@ -1,7 +1,5 @@
 """Identify the files of the pretrained model that a run starts from, and find them again on any machine."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import re

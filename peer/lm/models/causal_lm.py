@@ -4,8 +4,6 @@ A run's initial weights are either generated from its seed or loaded from a fold
 produces the same random numbers on every machine.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math
@@ -275,8 +273,8 @@ def read_weights(
                 raise memory_error(quantize_on or torch.device("cpu"), "the model's weights") from None
             why = " ".join(str(error).split())[:300]
             raise ConfigError(f"'{folder}' cannot be read: {why}; download it again, or run git lfs pull") from error
-    model: nn.Module
-    model, report = found
+    model: nn.Module = found[0]
+    report = found[1]
     expected = dict(empty.named_parameters())
     if problems := _find_mismatches(model, expected, report, is_multimodal):
         raise ConfigError(f"weights in '{folder}' do not match config.json: {min(problems)}; use the matching config")
@@ -345,7 +343,7 @@ def _check_index(index: Path) -> None:
     """Reject a shard index that refers to anything other than safetensors files in the same folder."""
     try:
         named = set(json.loads(index.read_bytes())["weight_map"].values())
-    except (OSError, ValueError, LookupError, AttributeError, TypeError):
+    except OSError, ValueError, LookupError, AttributeError, TypeError:
         return  # The index is missing or invalid. An invalid index is reported later by transformers.
     for name in sorted(map(str, named)):
         if Path(name).name != name or not name.endswith(".safetensors"):

@@ -4,8 +4,6 @@ A chat template is a Jinja program, and a peer receives it from the run's organi
 sandboxed process (see `chat_worker`), where `chat_labels` also locates the tokens to train on.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections.abc import Mapping, Sequence

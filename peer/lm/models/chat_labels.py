@@ -12,8 +12,6 @@ continue the prompt that the model receives at inference. Earlier answers stay a
 A conversation whose turns cannot be located with certainty raises `ValueError`.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The sandboxed process in which transformers executes chat templates. `chat.ChatTemplate` is its client."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Mapping

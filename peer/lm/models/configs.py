@@ -4,8 +4,6 @@ A run holds its config as the JSON that was published, so the run id does not de
 Only transformers interprets that JSON. Presets can be resolved without importing torch or transformers.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """The full model that a config.json describes. If it is multimodal, the trained text model is one of its parts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Streaming text generation."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 from collections.abc import Generator, Iterator
@@ -29,7 +27,7 @@ def generate_text(
     temperature: float = 1.0,
     top_p: float = 1.0,
     seed: int = 0,
-) -> Generator[str, None, None]:
+) -> Generator[str]:
     """Generate a completion of a prompt, yielding the text incrementally.
 
     Each yielded piece consists of whole characters. Generation stops at the end of the text or of the answer.

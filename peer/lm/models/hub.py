@@ -1,7 +1,5 @@
 """Resolves `hf:OWNER/NAME` to a local copy of a model on the Hugging Face Hub."""
 
-from __future__ import annotations
-
 import os
 import re
 from functools import cache

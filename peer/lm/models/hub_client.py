@@ -1,7 +1,5 @@
 """Timeouts, tokens, rate limits and errors of huggingface_hub's HTTP client, for models and datasets alike."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

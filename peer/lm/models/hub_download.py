@@ -4,8 +4,6 @@ The files are requested one by one, because `snapshot_download` works in threads
 resumes a file after a lost connection, but starts it again after an interrupt or a long outage.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import math

@@ -1,7 +1,5 @@
 """Finds the layers of a model that can be adapted or quantized, by their structure rather than by the model's type."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import nn

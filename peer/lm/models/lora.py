@@ -4,8 +4,6 @@ The adapters are injected in place, so the result is still a transformers model.
 trainable parameters. The swarm averages them like any other weights.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

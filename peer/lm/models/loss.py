@@ -13,8 +13,6 @@ Packed conversations are kept apart by position ids only in `PLAIN_DECODERS`. Th
 ignore position ids, so every other model gets each conversation in a row of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -127,7 +125,7 @@ class NextTokenLoss:
         is_gemma = self._model.config.model_type.startswith("gemma")
         cap = self._model.config.final_logit_softcapping if is_gemma else None
         if torch.is_grad_enabled():
-            return _ChunkedCrossEntropy.apply(hidden, head, targets, rows, partial(self._chunk_gradients, cap=cap))  # type: ignore[no-untyped-call]
+            return _ChunkedCrossEntropy.apply(hidden, head, targets, rows, partial(self._chunk_gradients, cap=cap))
         chunks = zip(torch.split(hidden, rows), torch.split(targets, rows), strict=True)
         losses = (functional.cross_entropy(_logits(x, head, cap).float(), y, reduction="sum") for x, y in chunks)
         return sum(losses) / len(targets)
@@ -278,7 +276,7 @@ def fuse_rms_norms(model: Any) -> None:
 
 
 def _rms_norm(module: Any, x: Tensor) -> Any:
-    return _RMSNorm.apply(x, module.weight.float(), module.variance_epsilon)  # type: ignore[no-untyped-call]
+    return _RMSNorm.apply(x, module.weight.float(), module.variance_epsilon)
 
 
 class _RMSNorm(torch.autograd.Function):

@@ -1,7 +1,5 @@
 """Builds a model on the meta device, and stops as soon as it exceeds the limits of `peer.lm.models.size_limits`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from functools import cache

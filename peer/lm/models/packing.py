@@ -4,10 +4,8 @@ The token ids of a conversation carry two flags in their high bits, so a batch i
 mix conversation rows with plain-text rows. `split_windows` converts such a batch into the model's inputs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,7 +22,6 @@ PADDING = np.array([PADDING_ID | UNLABELED], np.uint32)
 _MAX_DROPPED = 1000
 
 Ids = NDArray[Any]
-Key = TypeVar("Key")
 
 
 def has_conversations(tokens: Ids) -> bool:
@@ -61,7 +58,7 @@ def split_windows(windows: Ids) -> tuple[Ids, ...]:
     return token_ids(inputs), np.where(targets & UNLABELED, IGNORE_INDEX, targets), positions
 
 
-def pack(conversations: Iterable[tuple[Key, Ids]], length: int) -> Iterator[tuple[Ids, Key | None]]:
+def pack[Key](conversations: Iterable[tuple[Key, Ids]], length: int) -> Iterator[tuple[Ids, Key | None]]:
     """Pack conversations into padded windows of ``length`` + 1 tokens.
 
     Each window is yielded together with the key of the next conversation. For the last window, the key is None.

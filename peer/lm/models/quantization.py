@@ -4,8 +4,6 @@ The linear layers use the NF4 data type with double quantization, except for the
 kernels read directly. Embeddings and the stacked weights of a mixture of experts are not linear layers.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import logging
 from typing import Any

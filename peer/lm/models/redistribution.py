@@ -1,7 +1,5 @@
 """Decide whether peers pass a pretrained model on to each other, and tell the organizer."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Literal

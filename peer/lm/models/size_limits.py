@@ -5,8 +5,6 @@ even on the meta device. Each limit is far above that of any published model. Wh
 machine is decided later, from its shapes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple

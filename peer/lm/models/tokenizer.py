@@ -1,7 +1,5 @@
 """Tokenizers: the bundled "bytes" and "gpt2", or any tokenizer.json, which transformers interprets."""
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """Finds the configs from which transformers builds a model that then fails in its forward pass."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 import warnings

@@ -1,7 +1,5 @@
 """AdamW for language models, and the parameter groups that all inner optimizers share."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,18 +1,14 @@
 """Settings of the inner optimizer. This module does not import torch, so that manifests load quickly."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from pydantic import AfterValidator, Field
+lazy import torch
 
 from peer.lm.optim import INNER_OPTIMIZERS
 from peer.run.amendment import MAX_LR, MIN_LR
-
-if TYPE_CHECKING:
-    import torch
 
 
 def _check_registered(name: str) -> str:

@@ -1,7 +1,5 @@
 """`peer.LoRDO` with the settings of a manifest."""
 
-from __future__ import annotations
-
 from peer.lm.optim.adamw import parameter_groups
 from peer.lm.optim.config import InnerConfig
 from peer.lm.optim.orthogonalization import is_hidden_matrix

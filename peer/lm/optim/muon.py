@@ -1,7 +1,5 @@
 """An optimizer that applies Muon to the matrices of hidden layers and AdamW to all other weights."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,16 +1,11 @@
 """The matrices of hidden layers, and the orthogonalization that Muon applies to their updates."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from typing import TypeVar
 
 import torch
 from torch import Tensor
-
-Key = TypeVar("Key")
 
 COEFFICIENTS = (3.4445, -4.775, 2.0315)
 STEPS = 5
@@ -37,7 +32,7 @@ def as_tall(matrix: Tensor) -> Tensor:
     return matrix if rows >= columns else matrix.t()
 
 
-def batch_by_shape(matrices: Mapping[Key, Tensor]) -> Iterator[list[Key]]:
+def batch_by_shape[Key](matrices: Mapping[Key, Tensor]) -> Iterator[list[Key]]:
     """Yield the keys of batches of matrices that have the same shape up to a transposition."""
     by_shape = defaultdict(list)
     for key, matrix in matrices.items():

@@ -5,8 +5,6 @@ token is therefore predicted once, except for the first token and any tokens aft
 texts, only an evenly spaced sample of the windows is evaluated. In conversations, only the labeled tokens are scored.
 """
 
-from __future__ import annotations
-
 import gzip
 import math
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ many times slower. PyTorch's allocator is therefore limited to the memory that i
 out-of-memory error on every platform. All functions require an NVIDIA or AMD GPU.
 """
 
-from __future__ import annotations
-
 from functools import cache
 
 import torch

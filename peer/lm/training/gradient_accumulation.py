@@ -1,7 +1,5 @@
 """Accumulate the gradients of a batch over micro-batches that fit in device memory."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

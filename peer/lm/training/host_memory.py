@@ -8,8 +8,6 @@ text), which the operating system can evict, and the following, which adapt to t
   written to disk otherwise (`peer.replica.temporary_copy`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import prod

@@ -1,7 +1,5 @@
 """Describes what a run trains, quantizes and exchanges, from the model's configuration alone."""
 
-from __future__ import annotations
-
 import torch
 
 from peer.averaging.codec import CODECS

@@ -7,8 +7,6 @@ as many bytes as one with DDP. The model is not wrapped in DDP, so each rank can
 The processes are started either by torchrun or by the leader.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

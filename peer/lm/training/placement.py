@@ -9,8 +9,6 @@ This module does not use torchao's CPUOffloadOptimizer, because that optimizer k
 deltas from other peers would not be applied to that copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from math import prod
@@ -235,7 +233,7 @@ class PartwiseOptimizer(torch.optim.Optimizer):
                     slot: slots[slot].copy_(tensor, non_blocking=True) if slot in slots else offloaded_copy(tensor)
                     for slot, tensor in self.state[weight].items()
                 }
-        except (RuntimeError, MemoryError):
+        except RuntimeError, MemoryError:
             for weight in part:  # Discard partially initialized state and any device copies of offloaded state.
                 self.state[weight] = kept[weight]
                 if not kept[weight]:

@@ -1,7 +1,5 @@
 """Run a language model's inner steps: read a batch, accumulate and clip the gradients, and step the optimizer."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import math
@@ -145,7 +143,8 @@ class Trainer:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the read position in the training data."""
-        self.cursor = Cursor(**state | {"places": {name: DataCursor(**each) for name, each in state["places"].items()}})
+        places = {name: DataCursor(**each) for name, each in state["places"].items()}
+        self.cursor = Cursor(**{**state, "places": places})
 
     def close(self) -> None:
         """Close the data reader. No further steps can be taken afterwards."""
@@ -309,7 +308,7 @@ class PrivateSample:
         """Yield one loss per batch, or nothing if the data is unavailable."""
         try:
             windows = self._read()
-        except (Cancelled, PeerError):
+        except Cancelled, PeerError:
             return
         yield from _batch_losses(self._trainer, windows)
 

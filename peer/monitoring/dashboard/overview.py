@@ -1,12 +1,9 @@
 """Build the status text, peer table and training curves used by `peer status`, `peer top` and the web page."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 from peer.errors import printable
 from peer.monitoring.status import AVERAGING_STATES, OFFLINE_STATES, TRAINING_STATES, Status, fold, read_status, update
@@ -19,9 +16,7 @@ from peer.net.records.member import Claims, Member
 from peer.system.event_log import EventRecord, Tail, read_history
 from peer.system.home import Home
 from peer.system.units import counted, describe_epoch, duration, exact_size, percent, rate, size, throughput
-
-if TYPE_CHECKING:  # This module takes longer to import than `peer status` takes to run.
-    from peer.membership.member_list import PeerList
+lazy from peer.membership.member_list import PeerList
 
 Point = tuple[float, float, float]
 """A point on a curve, as (Unix time, round, value)."""

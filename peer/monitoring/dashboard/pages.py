@@ -1,7 +1,5 @@
 """Contents of the dashboard pages for a single peer and for a whole run."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """The part of a dashboard that shows what `peer run show` prints."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import asdict
 from typing import Any

@@ -1,7 +1,5 @@
 """HTTP server and access control for the dashboard."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

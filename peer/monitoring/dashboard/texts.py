@@ -3,8 +3,6 @@
 Each prompt runs in a separate `peer generate` process, so the web server does not need to load torch or the model.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -40,7 +38,7 @@ Interactive requests use `TEXT_NICE`, which matches the priority of training. Ba
 """
 
 
-async def generate(home: Home, prompt: str, *options: str, nice: int = TEXT_NICE) -> AsyncGenerator[bytes, None]:
+async def generate(home: Home, prompt: str, *options: str, nice: int = TEXT_NICE) -> AsyncGenerator[bytes]:
     """Yield the UTF-8 output of `peer generate` as it is printed. Closing the generator kills the process.
 
     Raises:

@@ -1,7 +1,5 @@
 """The alarms that a peer shows to the others. Only their kinds travel, because the details name its files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 KINDS = (

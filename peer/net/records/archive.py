@@ -3,8 +3,6 @@
 The DHT cannot keep them, because it stores a value on the nodes closest to its key, most of which leave within hours.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """The lifetime and refresh interval of a peer's record, which determine when the peer is presumed dead."""
 
-from __future__ import annotations
-
 from peer.net.records.member import Member
 
 LIFE_S = 60.0

@@ -1,7 +1,5 @@
 """A member of a run, as described by its signed record."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 from peer.net.records.summary import StateSummary

@@ -4,8 +4,6 @@ A summary is unverified. It decides which peers average with each other (`check_
 states are worth downloading (`peer.statesync.replacement`).
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Literal

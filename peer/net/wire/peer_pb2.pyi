@@ -2,7 +2,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -60,7 +61,7 @@ class Message(_message.Message):
     sent_s: float
     echo: Echo
     wants_echo: bool
-    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., block_request: _Optional[_Union[BlockRequest, _Mapping]] = ..., block_header: _Optional[_Union[BlockHeader, _Mapping]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ..., report_request: _Optional[_Union[ReportRequest, _Mapping]] = ..., report: _Optional[_Union[Report, _Mapping]] = ..., run_offer: _Optional[_Union[RunOffer, _Mapping]] = ..., ticket: _Optional[bytes] = ..., sent_s: _Optional[float] = ..., echo: _Optional[_Union[Echo, _Mapping]] = ..., wants_echo: bool = ...) -> None: ...
+    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., block_request: _Optional[_Union[BlockRequest, _Mapping]] = ..., block_header: _Optional[_Union[BlockHeader, _Mapping]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ..., report_request: _Optional[_Union[ReportRequest, _Mapping]] = ..., report: _Optional[_Union[Report, _Mapping]] = ..., run_offer: _Optional[_Union[RunOffer, _Mapping]] = ..., ticket: _Optional[bytes] = ..., sent_s: _Optional[float] = ..., echo: _Optional[_Union[Echo, _Mapping]] = ..., wants_echo: _Optional[bool] = ...) -> None: ...
 
 class Echo(_message.Message):
     __slots__ = ("sent_s", "received_s", "size_bytes", "lag_s", "frame_bytes", "late_s")
@@ -108,7 +109,7 @@ class Offer(_message.Message):
     one_bit: bool
     lag_s: float
     diverted: float
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., exchange_id: _Optional[bytes] = ..., compute_ms: _Optional[int] = ..., slices: _Optional[_Iterable[int]] = ..., max_slices: _Optional[int] = ..., projections: _Optional[_Iterable[int]] = ..., allowance_bits_per_s: _Optional[float] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., batches: _Optional[int] = ..., mixing: _Optional[_Union[Mixing, _Mapping]] = ..., one_bit: bool = ..., lag_s: _Optional[float] = ..., diverted: _Optional[float] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., exchange_id: _Optional[bytes] = ..., compute_ms: _Optional[int] = ..., slices: _Optional[_Iterable[int]] = ..., max_slices: _Optional[int] = ..., projections: _Optional[_Iterable[int]] = ..., allowance_bits_per_s: _Optional[float] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., batches: _Optional[int] = ..., mixing: _Optional[_Union[Mixing, _Mapping]] = ..., one_bit: _Optional[bool] = ..., lag_s: _Optional[float] = ..., diverted: _Optional[float] = ...) -> None: ...
 
 class Answer(_message.Message):
     __slots__ = ("reason", "detail", "round", "compute_ms", "retry_after_ms", "records", "work_weight", "slices", "projections", "swapped", "one_bit", "counter", "batches", "mixing")
@@ -140,7 +141,7 @@ class Answer(_message.Message):
     counter: WorkCounter
     batches: int
     mixing: Mixing
-    def __init__(self, reason: _Optional[str] = ..., detail: _Optional[str] = ..., round: _Optional[int] = ..., compute_ms: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., records: _Optional[_Iterable[bytes]] = ..., work_weight: _Optional[float] = ..., slices: _Optional[_Iterable[int]] = ..., projections: _Optional[_Iterable[int]] = ..., swapped: bool = ..., one_bit: bool = ..., counter: _Optional[_Union[WorkCounter, _Mapping]] = ..., batches: _Optional[int] = ..., mixing: _Optional[_Union[Mixing, _Mapping]] = ...) -> None: ...
+    def __init__(self, reason: _Optional[str] = ..., detail: _Optional[str] = ..., round: _Optional[int] = ..., compute_ms: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., records: _Optional[_Iterable[bytes]] = ..., work_weight: _Optional[float] = ..., slices: _Optional[_Iterable[int]] = ..., projections: _Optional[_Iterable[int]] = ..., swapped: _Optional[bool] = ..., one_bit: _Optional[bool] = ..., counter: _Optional[_Union[WorkCounter, _Mapping]] = ..., batches: _Optional[int] = ..., mixing: _Optional[_Union[Mixing, _Mapping]] = ...) -> None: ...
 
 class Mixing(_message.Message):
     __slots__ = ("sweep_s", "others_per_s")
@@ -236,7 +237,7 @@ class Summary(_message.Message):
     stage: int
     fingerprint: Fingerprint
     rejected: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, round: _Optional[int] = ..., generation: _Optional[int] = ..., untrained: bool = ..., dataset: _Optional[str] = ..., loss: _Optional[float] = ..., loss_round: _Optional[int] = ..., tokens: _Optional[int] = ..., recent_tokens: _Optional[int] = ..., init_hash: _Optional[str] = ..., work_weight: _Optional[float] = ..., stage: _Optional[int] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., rejected: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., generation: _Optional[int] = ..., untrained: _Optional[bool] = ..., dataset: _Optional[str] = ..., loss: _Optional[float] = ..., loss_round: _Optional[int] = ..., tokens: _Optional[int] = ..., recent_tokens: _Optional[int] = ..., init_hash: _Optional[str] = ..., work_weight: _Optional[float] = ..., stage: _Optional[int] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., rejected: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Fingerprint(_message.Message):
     __slots__ = ("weights", "frozen", "statistics")
@@ -264,7 +265,7 @@ class StateRequest(_message.Message):
     exact: bool
     skip_frozen: bool
     snapshot_id: int
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., exact: bool = ..., skip_frozen: bool = ..., snapshot_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., exact: _Optional[bool] = ..., skip_frozen: _Optional[bool] = ..., snapshot_id: _Optional[int] = ...) -> None: ...
 
 class StateHeader(_message.Message):
     __slots__ = ("round", "init_hash", "tensors", "tokens", "snapshot_id", "generation", "origin", "unshared", "counter")
@@ -386,7 +387,7 @@ class DialBackResponse(_message.Message):
     seen: str
     reachable: bool
     detail: str
-    def __init__(self, seen: _Optional[str] = ..., reachable: bool = ..., detail: _Optional[str] = ...) -> None: ...
+    def __init__(self, seen: _Optional[str] = ..., reachable: _Optional[bool] = ..., detail: _Optional[str] = ...) -> None: ...
 
 class RegisterRequest(_message.Message):
     __slots__ = ()
@@ -424,7 +425,7 @@ class Packet(_message.Message):
     skip_punch: bool
     target: bytes
     is_forwarded: bool
-    def __init__(self, token: _Optional[bytes] = ..., seen: _Optional[str] = ..., payload: _Optional[bytes] = ..., refusal: _Optional[str] = ..., skip_punch: bool = ..., target: _Optional[bytes] = ..., is_forwarded: bool = ...) -> None: ...
+    def __init__(self, token: _Optional[bytes] = ..., seen: _Optional[str] = ..., payload: _Optional[bytes] = ..., refusal: _Optional[str] = ..., skip_punch: _Optional[bool] = ..., target: _Optional[bytes] = ..., is_forwarded: _Optional[bool] = ...) -> None: ...
 
 class Record(_message.Message):
     __slots__ = ("envelope", "protocol", "release", "run_id", "peer_id", "addresses", "round", "shard", "expires_s", "node", "swarm_size", "ticket", "summary", "loss", "tokens_per_s", "up_bits_per_s", "step_work", "sweep_s", "partners", "work", "is_overloaded", "alarms", "has_own_data")
@@ -474,7 +475,7 @@ class Record(_message.Message):
     is_overloaded: bool
     alarms: int
     has_own_data: bool
-    def __init__(self, envelope: _Optional[int] = ..., protocol: _Optional[int] = ..., release: _Optional[str] = ..., run_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., round: _Optional[int] = ..., shard: _Optional[int] = ..., expires_s: _Optional[float] = ..., node: _Optional[str] = ..., swarm_size: _Optional[float] = ..., ticket: _Optional[bytes] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., loss: _Optional[float] = ..., tokens_per_s: _Optional[float] = ..., up_bits_per_s: _Optional[float] = ..., step_work: _Optional[float] = ..., sweep_s: _Optional[float] = ..., partners: _Optional[_Iterable[str]] = ..., work: _Optional[int] = ..., is_overloaded: bool = ..., alarms: _Optional[int] = ..., has_own_data: bool = ...) -> None: ...
+    def __init__(self, envelope: _Optional[int] = ..., protocol: _Optional[int] = ..., release: _Optional[str] = ..., run_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., round: _Optional[int] = ..., shard: _Optional[int] = ..., expires_s: _Optional[float] = ..., node: _Optional[str] = ..., swarm_size: _Optional[float] = ..., ticket: _Optional[bytes] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., loss: _Optional[float] = ..., tokens_per_s: _Optional[float] = ..., up_bits_per_s: _Optional[float] = ..., step_work: _Optional[float] = ..., sweep_s: _Optional[float] = ..., partners: _Optional[_Iterable[str]] = ..., work: _Optional[int] = ..., is_overloaded: _Optional[bool] = ..., alarms: _Optional[int] = ..., has_own_data: _Optional[bool] = ...) -> None: ...
 
 class SignedRecord(_message.Message):
     __slots__ = ("record", "public_key", "signature")

@@ -5,7 +5,7 @@ import warnings
 
 from peer.net.wire import peer_pb2 as peer_dot_net_dot_wire_dot_peer__pb2
 
-GRPC_GENERATED_VERSION = '1.70.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in peer/net/wire/peer_pb2_grpc.py depends on'
+        + ' but the generated code in peer/net/wire/peer_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class PeerStub(object):
+class PeerStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -41,7 +41,7 @@ class PeerStub(object):
                 _registered_method=True)
 
 
-class PeerServicer(object):
+class PeerServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Talk(self, request_iterator, context):
@@ -67,7 +67,7 @@ def add_PeerServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Peer(object):
+class Peer:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod
@@ -98,7 +98,7 @@ class Peer(object):
             _registered_method=True)
 
 
-class RelayStub(object):
+class RelayStub:
     """Connections between peers that cannot dial each other (docs/protocol.md, "Connections"). Bootstrap nodes and
     all reachable peers provide this service to peers of any run.
     """
@@ -136,7 +136,7 @@ class RelayStub(object):
                 _registered_method=True)
 
 
-class RelayServicer(object):
+class RelayServicer:
     """Connections between peers that cannot dial each other (docs/protocol.md, "Connections"). Bootstrap nodes and
     all reachable peers provide this service to peers of any run.
     """
@@ -212,7 +212,7 @@ def add_RelayServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Relay(object):
+class Relay:
     """Connections between peers that cannot dial each other (docs/protocol.md, "Connections"). Bootstrap nodes and
     all reachable peers provide this service to peers of any run.
     """
@@ -353,7 +353,7 @@ class Relay(object):
             _registered_method=True)
 
 
-class DhtStub(object):
+class DhtStub:
     """The calls of hivemind's DHT, and check-ins (docs/protocol.md, "Records in the DHT").
     """
 
@@ -370,7 +370,7 @@ class DhtStub(object):
                 _registered_method=True)
 
 
-class DhtServicer(object):
+class DhtServicer:
     """The calls of hivemind's DHT, and check-ins (docs/protocol.md, "Records in the DHT").
     """
 
@@ -396,7 +396,7 @@ def add_DhtServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Dht(object):
+class Dht:
     """The calls of hivemind's DHT, and check-ins (docs/protocol.md, "Records in the DHT").
     """
 

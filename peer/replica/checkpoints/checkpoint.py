@@ -18,8 +18,6 @@ applies only to readable checkpoints that have a marker file in checkpoints/.man
 added or renamed by the user are never deleted.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

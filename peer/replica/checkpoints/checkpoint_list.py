@@ -1,7 +1,5 @@
 """List and verify the checkpoints of a home without loading torch. The module `checkpoint` describes their files."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -7,8 +7,6 @@ Checkpoints are written one at a time, in the order in which they were requested
 after it has been written.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import math

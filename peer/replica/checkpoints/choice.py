@@ -4,8 +4,6 @@ A loss says nothing about the count, and a round's number can be reached several
 a spoiled checkpoint, it is therefore refused, and the message names the alternatives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
 
@@ -13,7 +11,7 @@ from peer.errors import ConfigError
 from peer.replica.checkpoints.history import OTHERS, CheckpointSummary, RunHistory
 from peer.run.access import AccessList
 from peer.run.amendment import Amendment
-from peer.system.units import quantity
+from peer.system.units import align, quantity
 
 CHECKPOINT_COLUMNS = ("checkpoint", "saved (UTC)", "loss", "count", "added since the previous one")
 
@@ -80,8 +78,7 @@ def _refuse(problem: str, history: RunHistory, access: AccessList) -> ConfigErro
     if not history.checkpoints:
         return ConfigError(f"{problem}; no checkpoints have been saved yet")
     rows = [CHECKPOINT_COLUMNS, *checkpoint_rows(history, access)]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    table = "\n".join("  " + "  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    table = "\n".join(f"  {line}" for line in align(rows))
     return ConfigError(f"{problem}; choose one of these by its name:\n{table}")
 
 

@@ -4,8 +4,6 @@ The organizer reads this from a server or a member, and chooses a checkpoint by 
 described by their own files. The rest is in `Home.history`, which `peer.node.history_recorder` writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace

@@ -1,11 +1,9 @@
 """Retention policy that selects the checkpoints to keep within a disk budget."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal, TypeVar
+from typing import Literal
 
 from peer.progress.validation import Validation
 
@@ -67,9 +65,6 @@ class CheckpointInfo:
     def size_bytes(self) -> int:
         """Total size of all tensors in bytes."""
         return self.weights_bytes + self.optimizer_bytes
-
-
-Info = TypeVar("Info", bound=CheckpointInfo)
 
 
 def default_budget(weights_bytes: int, optimizer_bytes: int) -> int:
@@ -138,7 +133,7 @@ def planned_bytes(checkpoints: Sequence[CheckpointInfo], plan: Sequence[Sequence
     )
 
 
-def best_by_series(checkpoints: Sequence[Info]) -> dict[Series, Info]:
+def best_by_series[Info: CheckpointInfo](checkpoints: Sequence[Info]) -> dict[Series, Info]:
     """Return the checkpoint with the lowest measured loss in each series.
 
     In case of a tie, the checkpoint that is listed first is returned.
@@ -150,7 +145,7 @@ def best_by_series(checkpoints: Sequence[Info]) -> dict[Series, Info]:
     return best
 
 
-def current_best(checkpoints: Sequence[Info]) -> Info | None:
+def current_best[Info: CheckpointInfo](checkpoints: Sequence[Info]) -> Info | None:
     """Return the best checkpoint of the most recent series. `checkpoints` must be sorted from newest to oldest."""
     best = best_by_series(checkpoints)
     series = ((each.validation.dataset, each.generation) for each in checkpoints if each.validation)

@@ -1,7 +1,5 @@
 """Limits on the time spent saving checkpoints and on the amount of data written to disk."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

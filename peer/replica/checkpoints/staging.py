@@ -8,8 +8,6 @@ taken the excess. A model of any size can therefore be saved on a machine with l
 computes no checksums.
 """
 
-from __future__ import annotations
-
 import mmap
 from collections import deque
 from collections.abc import Iterable

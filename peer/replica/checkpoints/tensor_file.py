@@ -4,8 +4,6 @@
 compute a checksum. The files that this module writes are read with the safetensors library.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator, Mapping

@@ -5,8 +5,6 @@
 The keys in these homes are made for them, and protect nothing.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """What the installed release reads from a home. The release that has written a home is the oracle for later ones."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ This module runs under every release from 0.7.0 on, with that release's `tests.s
 holds the homes, and the files that the options name.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

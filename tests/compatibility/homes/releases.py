@@ -1,7 +1,5 @@
 """Unpack the homes that `add` has stored."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from pathlib import Path

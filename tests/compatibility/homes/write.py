@@ -7,8 +7,6 @@ bootstrap, job                          real processes, from 0.8.0 on
 contents.json                           what the release itself reads from each home, and the links
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -4,8 +4,6 @@ The exit code is 1 if an invariant is violated, or if the weeks with an auxiliar
 had time to be uploaded.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

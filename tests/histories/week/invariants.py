@@ -4,8 +4,6 @@ Work is read from the weights (see `tests.histories.week.task`). Gossip takes ti
 leaves out as much work as is recent. A peer that lacks its streams or the DHT need not share its model meanwhile.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ To make a month affordable, its rounds stand for six minutes by default. Downloa
 as those of gpt-720m do. A step stands for two or three minutes, and the library's timeouts for six times their length.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math

@@ -5,8 +5,6 @@ has a third of its rounds by default, so downloads take three times their real s
 `real_round_s`, they take fewer rounds, as in a run that has set its `round_seconds` to that value.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Derives from a seed who is online during a week, and when. Times are in rounds since the start of the run."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterable, Iterator, Sequence

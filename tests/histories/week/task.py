@@ -7,8 +7,6 @@ In addition, the tracer of every step (see `tests.histories.work`) is a weight o
 Exchanges, downloads and checkpoints carry tracers like any other weight. They are too small to affect any decision.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

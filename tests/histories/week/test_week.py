@@ -1,7 +1,5 @@
 """Honest volunteers lose no work, neither in scripted night shifts nor in generated weeks."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

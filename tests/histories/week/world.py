@@ -1,7 +1,5 @@
 """Carries out a week in the world of the short histories, and measures the peers' models once per round."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import tempfile

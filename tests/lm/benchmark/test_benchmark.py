@@ -1,7 +1,5 @@
 """`peer benchmark` on a CPU. tests/gpu/on_twin.py injects wrong results into a device."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

@@ -1,7 +1,5 @@
 """Causal language models of several architectures: two peers train, converge, resume and export."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`peer join --init hf:…` says what it would train, and refuses what cannot work, before it downloads any weights."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`peer.lm.daemon.config` merges flags, config.toml and defaults, and evaluates the allowed training hours."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

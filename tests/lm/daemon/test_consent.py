@@ -1,7 +1,5 @@
 """What somebody else names is not read with a member's token or from a member's disk, unless the member names it."""
 
-from __future__ import annotations
-
 import json
 import logging
 import shutil

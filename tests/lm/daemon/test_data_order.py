@@ -1,7 +1,5 @@
 """Data order across repeated kills: no training window is lost, and few are repeated."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """A daemon trains through all faults of a fake Hub at once, on the virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Presets stream their data from a server with FineWeb-Edu's layout, and wait while it cannot be reached."""
 
-from __future__ import annotations
-
 import gzip
 import itertools
 import json

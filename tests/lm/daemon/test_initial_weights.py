@@ -1,7 +1,5 @@
 """Runs initialized from a model folder: in a swarm, in the manifest, and in a peer's home."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The manifest and the validation losses of a local swarm, without processes."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

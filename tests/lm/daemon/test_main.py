@@ -1,7 +1,5 @@
 """Daemon startup: the stored run, the join link, and the open file limit."""
 
-from __future__ import annotations
-
 import json
 import resource
 import shutil

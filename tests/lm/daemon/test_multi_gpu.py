@@ -1,7 +1,5 @@
 """Daemons with one process per device act as a single peer, and exit together."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -4,8 +4,6 @@ The route is inferred from the public hosts' packet counters. Relayed traffic cr
 without relaying, the host carries little more than DHT messages.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

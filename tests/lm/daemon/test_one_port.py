@@ -1,7 +1,5 @@
 """Real daemons in network namespaces whose firewalls leave them a single port, at a site, in a pod or on IPv6."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

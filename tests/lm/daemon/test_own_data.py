@@ -1,7 +1,5 @@
 """Friends fine-tune on small and long data of their own, and each sees how much the model has learned of it."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`peer swarm`: the report is accurate, and no processes or folders are left behind."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

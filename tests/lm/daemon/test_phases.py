@@ -1,7 +1,5 @@
 """`peer run amend --data`, and what a run inherits from the one that it continues."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a daemon reports about its plan, and about the worth of its swarm."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

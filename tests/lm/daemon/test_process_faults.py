@@ -1,7 +1,5 @@
 """Real daemons that are suspended, or short of file descriptors and shared memory."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

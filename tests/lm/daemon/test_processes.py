@@ -1,7 +1,5 @@
 """Real daemons find each other without a bootstrap node and despite clock skew, and exit with a true status."""
 
-from __future__ import annotations
-
 import re
 import signal
 import sys

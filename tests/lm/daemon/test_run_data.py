@@ -1,7 +1,5 @@
 """A run identifies its data, a home remembers its settings, and upgrades do not change run ids."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A run's length depends on its options and data, not on the number or speed of its peers."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import shlex

@@ -3,8 +3,6 @@
 The tests share the swarm and run in order; those that stop daemons come last.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Daemons survive a storm of faults: no exchange is half applied, and none of them hangs or exits."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

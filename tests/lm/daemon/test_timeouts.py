@@ -1,7 +1,5 @@
 """Ordering constraints between the timeouts of different modules, none of which is configurable."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 
 from peer.averaging import averager, exchange_driver, exchange_runner, outcomes, partners, protocol

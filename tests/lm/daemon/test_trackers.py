@@ -1,7 +1,5 @@
 """`peer.lm.daemon.trackers`: rounds are logged to TensorBoard and wandb, whose errors do not affect training."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """`peer.lm.data.batch_size`: a small corpus gets enough steps, and loses no conversation for it."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A test split is never trained on, and every file of a folder or a glob is either used or named as left out."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,17 +1,15 @@
 """`peer.lm.data.formats`: every row yields text or is skipped with a reason, even in corrupted files."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os
 from collections.abc import Callable
+from compression import zstd
 from dataclasses import replace
 from pathlib import Path
 
 import pyarrow
 import pytest
-import zstandard
 from pyarrow import parquet
 
 from peer.errors import ConfigError
@@ -199,7 +197,7 @@ def test_an_empty_table_has_no_rows(tmp_path: Path) -> None:
     ("name", "compress"),
     [
         ("a.jsonl.gz", gzip.compress),
-        ("a.jsonl.zst", zstandard.ZstdCompressor(write_checksum=True).compress),
+        ("a.jsonl.zst", lambda raw: zstd.compress(raw, options={zstd.CompressionParameter.checksum_flag: 1})),
         ("a.txt.gz", gzip.compress),
     ],
 )

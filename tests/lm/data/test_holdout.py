@@ -1,7 +1,5 @@
 """Held-out rows are spread over a source, and rows that cannot be used are reported or make it unusable."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

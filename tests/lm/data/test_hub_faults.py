@@ -1,7 +1,5 @@
 """Streaming outlasts the faults of a fake Hub, and reads the same data as without them."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """`peer.lm.data.huggingface`: Hub datasets are read like local files, tested against a fake Hub."""
 
-from __future__ import annotations
-
 import itertools
 import subprocess
 import sys

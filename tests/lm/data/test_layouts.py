@@ -1,7 +1,5 @@
 """The layouts of TRL and axolotl give the token ids and labels of `apply_chat_template`, or are refused by name."""
 
-from __future__ import annotations
-
 import csv
 import json
 import shlex

@@ -1,7 +1,5 @@
 """`peer.lm.data.loader`: sources are mixed by weight, keep their cursors, and are skipped while unavailable."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`peer.lm.data.streaming`: shards partition the documents of any file format and read them in windows."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 

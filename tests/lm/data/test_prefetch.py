@@ -1,7 +1,5 @@
 """`peer.lm.data.streaming`: prefetching is ordered, bounded and follows the cursor."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Iterator

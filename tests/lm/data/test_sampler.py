@@ -1,7 +1,5 @@
 """`peer.lm.data.sampler`: which windows of the data each shard reads, and in which order."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A table gives the same examples however it was saved, or is refused with its line and the cause."""
 
-from __future__ import annotations
-
 import csv
 import json
 import random

@@ -1,7 +1,5 @@
 """`peer.lm.data.source`: parsing of data sources in `--data` and in a manifest's corpus."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,19 +1,17 @@
 """Every supported file format yields the same tokens; other files are refused with advice."""
 
-from __future__ import annotations
-
 import csv
 import gzip
 import io
 import json
 import random
 from collections.abc import Callable
+from compression import zstd
 from pathlib import Path
 
 import numpy as np
 import pyarrow
 import pytest
-import zstandard
 from pyarrow import parquet
 
 from peer.errors import ConfigError
@@ -87,7 +85,7 @@ READABLE: dict[str, Callable[[Path], Path]] = {
     "a byte order mark": save("a.txt", TEXT.encode("utf-8-sig")),
     "Windows lines": save("a.txt", TEXT.replace("\n", "\r\n").encode()),
     "gzip": save("a.txt.gz", gzip.compress(TEXT.encode())),
-    "zstandard": save("a.txt.zst", zstandard.compress(TEXT.encode())),
+    "zstandard": save("a.txt.zst", zstd.compress(TEXT.encode())),
     "JSON lines": save("a.jsonl", json.dumps(RECORD).encode() + b"\n"),
     "a JSON array": save("a.json", json.dumps([RECORD]).encode()),
     "an indented JSON array": save("a.json", json.dumps([RECORD], indent=2).encode()),
@@ -177,7 +175,7 @@ REFUSED: dict[str, tuple[bytes, str]] = {
     "torch.bin": (b"PK\x03\x04" + bytes(100), "tofile"),
     "text.bin": (TEXT.encode(), ".txt"),
     "wide.bin": (np.arange(200).tobytes(), "uint16"),
-    "deep.json": (b"[" * 5000, "nested too deeply"),
+    "deep.json": (b"[" * 500_000, "nested too deeply"),
     "telegram.json": (b'{"messages": [{"from": "Ann", "text": "Hi"}]}', "JSON Lines"),
     "numbers.csv": (b"id,size\n1,2\n", "id, size"),
 }

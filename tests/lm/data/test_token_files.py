@@ -1,7 +1,5 @@
 """`peer.lm.data.token_files`: text files are tokenized and cached, and .bin token files are memory-mapped."""
 
-from __future__ import annotations
-
 import functools
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Adapters travel between TRL, peft, the Hub and a swarm. The oracle is always what peft computes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

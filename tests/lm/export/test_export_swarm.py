@@ -1,7 +1,5 @@
 """`peer export --swarm`: the model of real daemons, found with and without a home."""
 
-from __future__ import annotations
-
 import signal
 from dataclasses import replace
 

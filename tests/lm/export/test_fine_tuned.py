@@ -1,7 +1,5 @@
 """Exports of fine-tuned models find their base on other machines, and say where they fall short."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import replace

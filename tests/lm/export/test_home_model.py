@@ -1,7 +1,5 @@
 """An export uses a home's checkpoint only if that is the model of the run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

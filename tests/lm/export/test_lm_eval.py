@@ -1,7 +1,5 @@
 """lm-evaluation-harness computes the same bits per byte and answers for an exported model as peerloom does."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """`peer.lm.export.model_folder` atomically writes a folder that transformers loads offline with the same logits."""
 
-from __future__ import annotations
-
 import functools
 import os
 import resource

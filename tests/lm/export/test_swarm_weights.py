@@ -1,7 +1,5 @@
 """`WeightsFetcher` returns the model on which the run has ended, or until then, the one with the most work."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """An export has every tokenizer file and config key of its base model, even if it is made by a peer that joined."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

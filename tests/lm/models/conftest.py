@@ -1,7 +1,5 @@
 """Fixtures that keep model and tokenizer tests offline."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

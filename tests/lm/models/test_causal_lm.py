@@ -1,7 +1,5 @@
 """`peer.lm.models.causal_lm`: config and seed determine a model, whose loss is the next-token cross entropy."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Conversations match `apply_chat_template`, and a packed batch matches its conversations run one at a time."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -3,8 +3,6 @@
 An answer must also continue the generation prompt, even if the template renders a finished answer differently.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable

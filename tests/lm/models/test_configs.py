@@ -1,7 +1,5 @@
 """`peer.lm.models.configs`: presets, and the config.json files that `--model` accepts."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys
@@ -140,6 +138,13 @@ def test_custom_code_and_kernel_names_are_dropped(tmp_path: Path) -> None:
     kernels |= {"auto_map": {"AutoModelForCausalLM": "evil.Model"}}
     path = write(tmp_path, LLAMA | kernels | {"text_config": {"_attn_implementation": "some/kernel"}})
     assert configs.resolve_config(str(path)) == LLAMA | {"text_config": {}}
+
+
+@pytest.mark.slow
+def test_no_model_can_download_a_kernel() -> None:
+    code = "import peer.lm, transformers.models.rwkv.modeling_rwkv as rwkv; rwkv.load_wkv_cuda_kernel(8)"
+    done = subprocess.run([sys.executable, "-c", code], env={"HF_HUB_OFFLINE": "1"}, capture_output=True, text=True)
+    assert done.stderr.splitlines()[-1].startswith("ImportError: kernels is not installed")
 
 
 def test_presets_resolve_without_torch_and_transformers() -> None:

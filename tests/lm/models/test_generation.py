@@ -1,7 +1,5 @@
 """`generate_text` yields the same text as transformers, in pieces of whole characters."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Model downloads from a fake Hub survive faults, obey the user's limits, and fill the standard cache."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """`read_weights` loads the same weights from a folder as transformers, or refuses it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """LoRA runs on tiny models, tested against plain peft."""
 
-from __future__ import annotations
-
 import errno
 import json
 import shlex

@@ -1,7 +1,5 @@
 """`peer.lm.models.loss` matches the loss and gradients of the model's forward pass, with less memory and no mask."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

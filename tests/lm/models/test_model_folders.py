@@ -1,7 +1,5 @@
 """Model folders round-trip through export; common defects are tolerated or refused with advice."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

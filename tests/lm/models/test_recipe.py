@@ -1,7 +1,5 @@
 """The presets' recipe: initial weights, the padded vocabulary, and what other runs inherit from it."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Peers serve a base model only if the organizer has chosen to, and the organizer is told."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Iterator

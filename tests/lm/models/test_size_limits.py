@@ -1,7 +1,5 @@
 """Absurd sizes in a config or a manifest are refused before anything is built, and real architectures are not."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Encoding and decoding match the ids of GPT-2, transformers, and raw bytes."""
 
-from __future__ import annotations
-
 import functools
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A config whose model cannot run is refused before it becomes a run, and no other config is."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A chat template and a tokenizer's configuration come from the organizer, and must not harm a peer."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

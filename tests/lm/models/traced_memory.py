@@ -1,7 +1,5 @@
 """Measures the memory of a forward and backward pass with fake tensors, which allocate nothing."""
 
-from __future__ import annotations
-
 import weakref
 from copy import deepcopy
 from typing import Any

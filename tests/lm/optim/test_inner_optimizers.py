@@ -1,7 +1,5 @@
 """The registered inner optimizers, and Muon in particular, against torch's own optimizers."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """LoRDO, tested against its equations, singular vectors and torch's AdamW."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import asdict, replace
 from itertools import pairwise

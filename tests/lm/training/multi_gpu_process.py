@@ -1,7 +1,5 @@
 """Launched as a job by `test_multi_gpu.py`; checks that several processes match a single process."""
 
-from __future__ import annotations
-
 import copy
 import time
 from datetime import timedelta

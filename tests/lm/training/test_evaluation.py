@@ -1,7 +1,5 @@
 """`peer.lm.training.evaluation` and `peer eval`: validation loss, tested against plain transformers and torch."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import replace
@@ -65,7 +63,7 @@ def test_every_token_but_the_first_is_predicted_from_its_window() -> None:
 
 def test_bits_per_byte_count_the_bytes_of_the_predicted_tokens() -> None:
     gpt2 = tokenizer.load_tokenizer("gpt2")
-    tokens = np.append(gpt2.encode(TEXT), gpt2.end_of_text).astype(gpt2.dtype)
+    tokens = np.array([*gpt2.encode(TEXT), gpt2.end_of_text], gpt2.dtype)
     config = RUN.config | {"vocab_size": gpt2.vocabulary_size, "n_embd": 16, "n_head": 2, "n_layer": 1}
     found = evaluate(causal_lm.build_model(config, 0), tokens, gpt2, 32, CPU)
     size = len(gpt2.decode(tokens[1 : 1 + found.tokens]).removesuffix("<|endoftext|>").encode())

@@ -1,7 +1,5 @@
 """Accumulated gradients in any precision are close to those of plain PyTorch in float32."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """`peer.lm.training.host_memory`: the CPU memory that a run needs, and what a machine that is too small is told."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`peer.lm.training.multi_gpu`: several processes match the gradients of a single process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """CPU offloading: placement, identical results, and memory estimates."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`peer.lm.training.trainer`: inner steps, rounds and saved states, tested against plain PyTorch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

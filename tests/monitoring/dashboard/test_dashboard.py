@@ -1,7 +1,5 @@
 """peer/monitoring/dashboard/overview.py renders the status text, the peer table and the curves."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The dashboard in a real browser, with and without a running daemon."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """peer/monitoring/dashboard/server.py enforces access control, and serves the same figures as `peer top`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

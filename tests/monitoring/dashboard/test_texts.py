@@ -1,7 +1,5 @@
 """The dashboard generates text from the latest checkpoint in a worker process, and keeps samples in the home."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`peer.replica.checkpoints.checkpoint`: states are restored bitwise, despite kills, full disks and corrupted files."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """`peer.replica.checkpoints.checkpointer`: background saves, write budgets, and the best and the replaced weights."""
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """`peer.replica.checkpoints.history` and `choice`: what the organizer sees of the checkpoints, and which is chosen."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 
@@ -138,7 +136,7 @@ def test_a_full_curve_still_covers_the_whole_run() -> None:
         observed = observed.with_point(CurvePoint(round, 0, round, ANN, Validation(1.0, round, "d")))
     rounds = [each.validation.round for each in observed.curve]
     assert (len(rounds), rounds[0], rounds[-1]) == (MAX_POINTS, 0, 4 * MAX_POINTS - 1)
-    assert max(map(int.__sub__, rounds[1:], rounds)) <= 8
+    assert max(map(int.__sub__, rounds[1:], rounds, strict=False)) <= 8
 
 
 def test_a_damaged_file_costs_no_checkpoint(home: Home) -> None:

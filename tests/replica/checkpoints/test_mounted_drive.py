@@ -1,7 +1,5 @@
 """A home on storage that lacks a feature of a local disk either works, or is refused with the true reason."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

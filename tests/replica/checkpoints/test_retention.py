@@ -1,7 +1,5 @@
 """`peer.replica.checkpoints.retention`: which checkpoints survive pruning after every save."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from itertools import accumulate, pairwise

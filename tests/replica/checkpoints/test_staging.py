@@ -1,7 +1,5 @@
 """Any state passes to the disk through a buffer of bounded size."""
 
-from __future__ import annotations
-
 import hashlib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -4,8 +4,6 @@ This module does not import torch. The habits of the machines come from document
 measurements.
 """
 
-from __future__ import annotations
-
 import json
 import mmap
 import os

@@ -8,8 +8,6 @@
 Exceptions and constants are those of the real module. Its other functions fail, as if there were no driver.
 """
 
-from __future__ import annotations
-
 import time
 from types import ModuleType, SimpleNamespace
 

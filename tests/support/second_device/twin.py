@@ -17,8 +17,6 @@ It does not model speed, compilation, NCCL, fragmentation, the workspaces of lib
 streams, or CUDA kernels. Its rules are based on knowledge of CUDA, not on measurements.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading
