@@ -73,9 +73,8 @@ def _run_kernel(device: torch.device) -> None:
 
 
 def avoid_triton() -> None:
-    """Keep eager mode from using Triton, which needs a C compiler. PyTorch 2.13 does so for some operations."""
-    if overrides := getattr(torch.backends, "python_native", None):
-        overrides.triton.enabled = False
+    """Keep eager mode from using Triton, which needs a C compiler. PyTorch does so for some operations."""
+    torch.backends.python_native.triton.enabled = False
 
 
 def find_gpu_problem() -> str:

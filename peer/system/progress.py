@@ -4,7 +4,6 @@
 output is not a terminal. A line is marked as progress by logging it with `log_progress`.
 """
 
-import atexit
 import gc
 import logging
 import math
@@ -156,12 +155,11 @@ def loading_torch(is_announced: bool = True) -> Iterator[None]:
 
 @contextmanager
 def _sparing_garbage_collector() -> Iterator[None]:
-    """Keep the garbage collector away from all objects that exist at the end of a block, and from the process's exit.
+    """Keep the garbage collector away from all objects that exist at the end of a block.
 
     Large libraries create about a million objects that live forever, and visiting them takes seconds. No reference
     cycle among those objects is ever freed, so the block must end before any large tensor is created.
     """
-    atexit.register(gc.freeze)
     gc.disable()
     try:
         yield

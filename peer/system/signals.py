@@ -273,7 +273,7 @@ def exit_process(status: int) -> NoReturn:
 
     This skips interpreter shutdown, which takes several seconds when torch is loaded.
     """
-    for stream in (sys.stdout, sys.stderr):
+    for stream in filter(None, (sys.stdout, sys.stderr)):
         with suppress(OSError):
             stream.flush()
     _exit_now(status)

@@ -163,7 +163,7 @@ def replace_with_peer(*arguments: str, environment: Mapping[str, str]) -> NoRetu
 
 def core_count() -> int:
     """Return the number of cores that this process may use."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return os.process_cpu_count() or 1
 
 
 def worker_pool(processes: int, prepare: Callable[[], None] | None = None) -> ProcessPoolExecutor:

@@ -96,7 +96,6 @@ print(before, torch.bmm(ones, ones).item())
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not hasattr(torch.backends, "python_native"), reason="this torch uses no Triton in eager mode")
 def test_eager_mode_can_do_without_triton() -> None:
     """An override for the CPU stands in for the one that torch registers for CUDA."""
     assert subprocess.check_output([sys.executable, "-c", TRITON_OVERRIDE], text=True).split() == ["0.0", "1.0"]

@@ -151,6 +151,7 @@ def _serve() -> dict[str, Any]:
         import_module(name)
     gc.freeze()  # Collections would otherwise copy the shared pages.
     gc.enable()
+    atexit.register(gc.unfreeze)  # Triton would report its frozen objects as leaks.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.socket(fileno=os.dup(0)) as requests:
         while True:

@@ -180,12 +180,7 @@ def run_swarm(
     with Interrupts() as interrupts, ChildProcesses(folder, threads) as children:
         bootstrap = children.start("bootstrap", "bootstrap", "--port", "0", "--listen", LOOPBACK)
         address = _bootstrap_address(bootstrap, interrupts)
-        arguments = ["--run", str(manifest), "--bootstrap", address, "--listen", LOOPBACK]
-        # Disable compilation, because all daemons would compile the model at the same time.
-        arguments += ["--device", device, "--no-compile"]
-        if any(each.dataset for each in source.parse(sources)):  # They may be private, and the run has no organizer.
-            arguments += [word for each in sources for word in ("--data", each)]
-        arguments += [] if init is None else ["--init", str(hub.local_folder(init).absolute())]
+        arguments = ["--run", str(manifest), "--bootstrap", address, *_join_options(sources, init, device)]
         while not interrupts.count and (len(started) < peers or any(peer.is_running for peer in started)):
             starting = sum(peer.is_running and not peer.status.started for peer in started)
             if len(started) < peers and starting < STARTING_PER_CORE * core_count():
@@ -203,6 +198,14 @@ def run_swarm(
     torch.set_num_threads(threads)  # Limit the thread count, because using all cores is much slower on a busy machine.
     with activity("evaluating the peers' models"):
         return LocalSwarmReport(started, measure_losses(run, heldout, _weights(run, started), chosen, init), failures)
+
+
+def _join_options(sources: Sequence[str], init: Path | None, device: str) -> list[str]:
+    # Disable compilation, because all daemons would compile the model at the same time.
+    options = ["--listen", LOOPBACK, "--device", device, "--no-compile"]
+    if any(each.dataset for each in source.parse(sources)):  # They may be private, and the run has no organizer.
+        options += [word for each in sources for word in ("--data", each)]
+    return options if init is None else [*options, "--init", str(hub.local_folder(init).absolute())]
 
 
 def heldout_tokens(run: Manifest) -> Tokens:

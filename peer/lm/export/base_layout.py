@@ -209,5 +209,4 @@ class _Checkpoint:
         for key, pattern in group.patterns.items():
             converter.add_tensor(group.names[0], key, pattern, stored[key])
         converted = converter.convert(group.names[0], model=self._model, config=self._model.config)
-        converted = converted[0] if isinstance(converted, tuple) else converted  # Transformers 5.0 adds its errors.
         return {name: each[0] if isinstance(each, list) else each for name, each in converted.items()}

@@ -142,9 +142,7 @@ def build_on_meta(config: dict[str, Any]) -> torch.nn.Module:
     Raises:
         ConfigError: If transformers rejects the config, or if the model exceeds `peer.lm.models.size_limits`.
     """
-    model: Any = build_within_limits(lambda: _instantiate(config))
-    model.tie_weights()  # Transformers 5.0 omits this on the meta device.
-    return cast(nn.Module, model)
+    return build_within_limits(lambda: _instantiate(config))
 
 
 def loss(model: Callable[..., Any], inputs: Tensor, targets: Tensor) -> Tensor:

@@ -205,12 +205,11 @@ class GradientAccumulator:
 
     def _set_checkpointing(self, enabled: bool) -> None:
         self._checkpointing = enabled
-        # In older versions of transformers, these methods exist only with the "gradient" prefix.
-        prefix = "activation" if hasattr(self.model, "activation_checkpointing_enable") else "gradient"
+        model: Any = self.model
         if enabled:
-            getattr(self.model, f"{prefix}_checkpointing_enable")({"use_reentrant": False})
+            model.activation_checkpointing_enable({"use_reentrant": False})
         else:
-            getattr(self.model, f"{prefix}_checkpointing_disable")()
+            model.activation_checkpointing_disable()
 
     def _shrink(self, length: int) -> None:
         """Halve the micro-batch size, or enable gradient checkpointing. The effective batch size is unchanged."""
