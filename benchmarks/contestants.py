@@ -250,6 +250,7 @@ class Hivemind(Contestant):
     REPORT_STEPS = 4
 
     def __init__(self, job: Job, rendezvous: str) -> None:
+        vars(torch.jit)["script"] = lambda function: function  # hivemind needs it, and torch has removed it.
         import hivemind
 
         super().__init__(job, rendezvous)

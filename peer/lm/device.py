@@ -74,7 +74,7 @@ def _run_kernel(device: torch.device) -> None:
 
 def avoid_triton() -> None:
     """Keep eager mode from using Triton, which needs a C compiler. PyTorch does so for some operations."""
-    torch.backends.python_native.triton.enabled = False
+    torch.backends.python_native.triton.enabled = False  # type: ignore[attr-defined]
 
 
 def find_gpu_problem() -> str:

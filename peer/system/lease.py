@@ -16,6 +16,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from threading import Event, Thread
 
+lazy import psutil
+
 from peer.errors import ConfigError
 from peer.system import files, runtime
 
@@ -260,10 +262,11 @@ class Lease:
 
     def _in_use_error(self, holder: LockHolder | None) -> ConfigError:
         """Return the error to raise when another daemon has locked the home folder."""
-        if holder is not None and (holder.host, holder.pid) == (socket.gethostname(), os.getppid()):
+        ancestors = {(socket.gethostname(), each.pid) for each in psutil.Process().parents()}
+        if holder is not None and (holder.host, holder.pid) in ancestors:
             return ConfigError(
-                f"home '{self._home}' is in use by the parent of this process. The workers of a data loader run the "
-                'script again, so put its code under `if __name__ == "__main__":`'
+                f"home '{self._home}' is in use by the process that has started this one. The workers of a data loader "
+                'run the script again, so put its code under `if __name__ == "__main__":`'
             )
         daemon = f"the daemon with process id {holder.pid} on {holder.host}" if holder else "another daemon"
         return ConfigError(

@@ -106,7 +106,7 @@ def test_peer_exec_needs_nothing_on_the_path_and_passes_options_and_the_status_o
         environment = {"PATH": str(tmp_path), "HOME": str(tmp_path), "HF_HUB_OFFLINE": "1"}
         return subprocess.run([PEER, "exec", *arguments], env=environment, capture_output=True, text=True)
 
-    assert "--force" in run("hf", "auth", "login", "--help").stdout
+    assert "--token" in run("hf", "auth", "login", "--help").stdout
     done = run("python", "-c", "import sys; print(sys.prefix, sys.argv[1:]); sys.exit(7)", "-h", "--", "a b")
     assert (done.returncode, done.stdout) == (7, f"{sys.prefix} ['-h', '--', 'a b']\n")
     missing = run("no-such-program")

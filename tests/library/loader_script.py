@@ -31,7 +31,8 @@ torch.set_num_threads(1)
 
 
 def start_loader() -> tuple[Any, list[int]]:
-    batches: Any = iter(DataLoader(TensorDataset(torch.ones(10**4, 2)), num_workers=1))
+    # Only a forked worker is the script's child, whose death raises an error at any moment.
+    batches: Any = iter(DataLoader(TensorDataset(torch.ones(10**4, 2)), num_workers=1, multiprocessing_context="fork"))
     next(batches)  # The worker has installed its handlers.
     return batches, [each.pid for each in batches._workers]
 

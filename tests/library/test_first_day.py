@@ -50,8 +50,9 @@ async def test_friends_with_different_classes_end_on_a_model_that_knows_all_of_t
 
 def test_a_data_worker_without_a_main_guard_is_told_about_the_guard(tmp_path: Path) -> None:
     code = "import sys; from peer.system.home import Home; Home(sys.argv[1]).lock('', '').__enter__()"
+    fork_server = ["sh", "-c", '"$@"; exit', "sh"]  # A worker is a grandchild of its script.
     with Home(tmp_path).lock("run", "ann"):
-        done = subprocess.run([sys.executable, "-c", code, tmp_path], capture_output=True, text=True, check=False)
+        done = subprocess.run([*fork_server, sys.executable, "-c", code, tmp_path], capture_output=True, text=True)
     assert '__name__ == "__main__"' in done.stderr.splitlines()[-1]
 
 

@@ -80,13 +80,12 @@ def test_a_model_has_no_trace_of_the_swarm_before_during_and_after_training(tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*torch.jit")
-def test_a_model_can_be_scripted_and_compiled_during_training(tmp_path: Path) -> None:
+def test_a_model_can_be_exported_and_compiled_during_training(tmp_path: Path) -> None:
     with wrap(tmp_path, model := build_model()) as opt:
         train(model, opt, range(6))
         inputs = torch.randn(4, 8)
-        scripted = torch.jit.script(model.eval())  # type: ignore[attr-defined]
-        for other in (scripted, torch.compile(model, backend="eager", fullgraph=True)):
+        exported = torch.export.export(model.eval(), (inputs,)).module()
+        for other in (exported, torch.compile(model, backend="eager", fullgraph=True)):
             assert_close(other(inputs), model(inputs))
 
 

@@ -7,6 +7,7 @@ import asyncio
 import gc
 import importlib
 import logging
+import multiprocessing
 import os
 import random
 import signal
@@ -29,10 +30,11 @@ from tests.net.streams import HELLO, S
 
 def global_state() -> list[object]:
     hivemind_logger = logging.getLogger("hivemind")
+    (loop := asyncio.new_event_loop()).close()
     return [
         {name: dict(vars(module)) for name, module in sys.modules.items() if name.startswith("hivemind")},
         (logging.getLevelName(logging.WARNING), hivemind_logger.level, [*hivemind_logger.handlers]),
-        (asyncio.get_event_loop_policy(), torch.multiprocessing.get_sharing_strategy()),  # type: ignore[no-untyped-call]
+        (type(loop), torch.multiprocessing.get_sharing_strategy()),  # type: ignore[no-untyped-call]
         [signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)],
         (dict(os.environ), random.getstate()),
     ]
@@ -81,6 +83,8 @@ def main() -> None:
     signal.signal(signal.SIGINT, lambda *_: None)
     for moment in ("before", "after"):
         if moment == sys.argv[1]:
+            multiprocessing.set_start_method("fork", force=True)  # as hivemind requires
+            vars(torch.jit)["script"] = lambda function: function  # hivemind needs it, and torch has removed it.
             assert importlib.import_module("hivemind").dht.node.DHTNode
         before, started, stop = global_state(), Barrier(3), Event()
         with ThreadPoolExecutor() as threads:

@@ -302,7 +302,7 @@ async def test_the_screen_names_who_damages_the_weights_and_since_when(tmp_path:
     await ann.reach(6)
     assert not (await swarm.show()).refused
     eve.damage = 1.0
-    await ann.reach(22)
+    await ann.reach(30)  # A member needs refusals in eight rounds, and Eve spends some rounds on downloads.
     await eve.stop()
     report = await swarm.show()
     (refused,) = report.refused

@@ -82,7 +82,7 @@ def token_problem(response: Any) -> str:
 
 def _describe_rejection() -> str:
     variable = next((name for name in ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN") if os.environ.get(name)), None)
-    remedy = f"change or unset {variable}" if variable else f"replace it with `{LOGIN} --force`"
+    remedy = f"change or unset {variable}" if variable else f"replace it with `{LOGIN}`"
     return f"the Hub rejects your token, which has expired or was revoked; {remedy}"
 
 

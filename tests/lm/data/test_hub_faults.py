@@ -296,4 +296,4 @@ def test_a_token_is_blamed_for_a_denial_only_if_it_is_revoked(
     hub.set_mode(mode)
     with pytest.raises(ConfigError) as raised:
         hub_files(HubDataset(name))
-    assert ("hf auth login --force" in str(raised.value)) == is_revoked
+    assert ("was revoked" in str(raised.value) and "hf auth login" in str(raised.value)) == is_revoked
