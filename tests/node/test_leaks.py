@@ -95,8 +95,10 @@ async def test_completed_and_failed_exchanges_leak_no_resources(tmp_path: Path) 
             while min(averager.counts.exchanges, averager.counts.failed) < number / 3:
                 await averager.initiator.offer(partner)
         if number % 32 == 0:
-            # The simulated DHT keeps every record, which would count as a leak in proportion to the test's duration.
+            # The simulated DHT keeps every record, and the test's swarm every event. Neither is the peers' memory.
             swarm.hub.signed = dict(list(swarm.hub.signed.items())[-8:])
+            for name, peer in swarm.peers.items():
+                del peer.records[:-8], swarm.records[name][:-8]
             samples.append(resources(tmp_path))
     await swarm.stop()
 

@@ -312,7 +312,9 @@ def test_a_joiner_of_an_invitation_only_run_gets_the_base_once_invited(
         download_base(run, Config.of({"link": str(shared)}), Home("ben"))
     link = invoke("run invite Ben --run ft.toml --home ann").split()[-1]
     processes.start("ben", "join", link, "--data", "own.txt", "--home", "ben", "--no-lan")
-    processes.until(lambda: processes.events("ben", "exchange"))
+    processes.until(lambda: processes.events("ben", "round"))  # The card credits completed rounds that have arrived.
+    exchanges = len(processes.events("ben", "exchange"))
+    processes.until(lambda: len(processes.events("ben", "exchange")) > exchanges + 1)
     processes.stop("ben")
     invoke(f"export out {link}")
     assert "| Ben | " in Path("out/README.md").read_text()
