@@ -253,6 +253,8 @@ class LifeCycle:
         replica = self._parts.replica
         while True:
             await self._train()
+            if self._is_behind:  # Catching up needs the training thread, and the others wait only for a member.
+                await replica.queue.run(lambda _: None)
             if replica.status.weights == "missing" or self._is_behind:
                 return False
             if replica.stage is Stage.TRAINING:  # The peer was asked to train only some of the rounds.

@@ -38,6 +38,7 @@ class Life:
         name: The peer's name, followed by the number of the life if it has been restarted.
         events: The event log, with the time of each record.
         progress: `Task.progress` of the model when the optimizer was created and after each step, with the time.
+        generations: For each entry of `progress`, the rollback that the model had followed.
         adopted: The time, the source and the `Task.progress` of each state that has replaced the peer's own.
         counts: The time, the count and the traced work of each tensor, after each step, round and replacement.
         copies_s: The time of each replacement after which the old model was found on the disk.
@@ -63,6 +64,7 @@ class Life:
     ended_s: float = math.inf
     events: list[tuple[float, EventRecord]] = field(default_factory=list)
     progress: list[tuple[float, float]] = field(default_factory=list)
+    generations: list[int] = field(default_factory=list)
     adopted: list[tuple[float, str, float]] = field(default_factory=list)
     counts: list[tuple[float, int, list[Work]]] = field(default_factory=list)
     copies_s: list[float] = field(default_factory=list)

@@ -166,8 +166,8 @@ def trained_models_are_kept(history: History) -> Iterator[Case]:
         for holder in history.lives if life.is_one_model else [life]:
             held = [
                 progress
-                for time_s, progress in holder.progress
-                if not _may_be_rolled_back(history, holder, time_s)
+                for (time_s, progress), generation in zip(holder.progress, holder.generations, strict=True)
+                if generation == history.generation  # A rollback discards the earlier models on purpose.
                 and (holder is life or history.contact_s(life, holder, time_s, life.trained_until_s) >= NOTICE_S)
             ]
             if held and _is_clearly_worse(final, max(held)):
@@ -598,14 +598,6 @@ def _arrival_s(history: History, life: Life) -> float:
 def _rollback_s(history: History) -> float:
     """Return the time of the first rollback."""
     return min((time_s for time_s, amendment in history.amendments if amendment.rollback), default=math.inf)
-
-
-def _may_be_rolled_back(history: History, life: Life, time_s: float) -> bool:
-    """Return whether the model that a peer held at some time may predate the last rollback."""
-    if not history.amendments or (rollback := history.amendments[-1][1].rollback) is None:
-        return False
-    ordered_s = min(at_s for at_s, amendment in history.amendments if amendment.rollback == rollback)
-    return not any(ordered_s <= at_s < time_s for at_s, _ in life.logged("state-decision", replaced=True))
 
 
 def _is_injected(error: BaseException | None) -> bool:

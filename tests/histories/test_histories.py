@@ -12,7 +12,19 @@ from pathlib import Path
 import pytest
 
 from peer.run.definition import ExchangeConfig, Run
-from tests.histories.faults import KINDS, DhtCut, Error, Leave, LostDisk, Partition, RobustExport, Stall, StreamCut
+from tests.histories.faults import (
+    KINDS,
+    Amend,
+    DhtCut,
+    Error,
+    Leave,
+    LostDisk,
+    Partition,
+    RobustExport,
+    Sleep,
+    Stall,
+    StreamCut,
+)
 from tests.histories.generate import (
     FIRST_AUXILIARY_SEED,
     FIRST_DISHONEST_SEED,
@@ -183,6 +195,30 @@ def test_a_peer_whose_loop_has_stood_still_takes_over_the_work_of_its_only_partn
     progress = history.lives[0].progress
     reached = max(each for time_s, each in progress if time_s < 20)
     assert min(each for time_s, each in progress if time_s >= 20) > 0.97 * reached
+    assert not check(history)
+
+
+def test_a_peer_that_wakes_up_in_a_long_step_gets_the_final_model() -> None:
+    """It can catch up only after that step, and its partner finishes meanwhile."""
+    plan = generate_plain(5)
+    ann, ben = (replace(each, start_s=0.0, max_steps=None, serve=False, burst=1) for each in plan.peers[:2])
+    peers = replace(ann, step_s=1.0), replace(ben, step_s=75.0)
+    run = Run("history", rounds=6, round_seconds=10.0)
+    history = run_history(replace(plan, run=run, round_s=10.0, peers=peers, faults=(Sleep(1, 5.0, 35.0),)))
+    assert [life.is_one_model for life in history.lives] == [True, True]
+    assert not check(history)
+
+
+def test_a_model_that_is_downloaded_before_the_news_of_a_rollback_is_rolled_back_too() -> None:
+    plan = generate_plain(5)
+    ann, ben, cat = (replace(each, start_s=0.0, max_steps=None, serve=False, step_s=1.0) for each in plan.peers[:3])
+    peers = replace(ann, step_s=9.0, serve=True), ben, cat
+    run = Run("history", rounds=12, round_seconds=10.0, exchange=ExchangeConfig(max_lag=1))
+    orders = Amend(0, 25.0, 0.0, "rollback", 3), Amend(0, 35.0, 0.0, "finish")
+    faults = (Partition(1, 5.5, 70.0, (1, 2)), Sleep(2, 6.5, 45.0), *orders)
+    history = run_history(replace(plan, run=run, round_s=10.0, has_organizer=True, peers=peers, faults=faults))
+    replacements = history.lives[2].logged("state-decision", replaced=True)
+    assert [record["reason"] for at_s, record in replacements if at_s > 25] == ["more-work", "rollback"]
     assert not check(history)
 
 

@@ -433,9 +433,12 @@ class Process(_SkewedProcess):
             self.swarm, self.model, self.inner, eval_fn=self._eval_fn(), share_frozen=plan.share_frozen
         )
         self._record_momentum()
+        components = self.swarm.node.components
+        assert components is not None
         for step in count():
             if self.is_alive:
                 self.life.progress.append((self.history.now_s, self._measure_progress()))
+                self.life.generations.append(components.replica.state.generation)
                 self._record_count()
             if opt.finished or step == script.max_steps:
                 self.life.has_ended_early = not opt.finished
