@@ -91,12 +91,13 @@ def web_command(link: str | None, home: str | None, host: str, port: int | None)
     """
     if link and home:
         raise click.UsageError("Specify either LINK or --home, but not both.")
+    from peer.lm.daemon.config import Config
     from peer.monitoring.dashboard.server import serve_home, serve_run
 
     if link:
         serve_run(JoinLink.parse(link), host, port)
     else:
-        serve_home(Home(home or HOME), host, port)
+        serve_home(Home(home or HOME), host, port, Config.load({"home": home}).listen)
 
 
 def _list_checkpoints(owner: Home) -> None:

@@ -373,4 +373,4 @@ def _open(flags: dict[str, Any]) -> Session:
             from peer.lm.manifest import load_run
 
         run = load_run(config.run)
-    return Session(run.with_secret_of(None), home, config.bootstrap, click.echo, flags["run"] or "")
+    return Session(run.with_secret_of(None), home, config.bootstrap, click.echo, flags["run"] or "", config.listen)

@@ -578,7 +578,10 @@ def _check_listen(host: str | None) -> str | None:
     if not host or host in ("0.0.0.0", "::"):
         return None
     if not is_own_address(host):
-        raise ConfigError(f"cannot listen on '{host}'; use an IP address of this machine, such as {LOOPBACK}")
+        raise ConfigError(
+            f"cannot listen on '{host}'; set --listen, or listen in the home's config.toml, to an IP address of this "
+            f"machine, such as {LOOPBACK}"
+        )
     return host
 
 

@@ -35,6 +35,7 @@ class Session:
         bootstraps: The multiaddrs that the user has configured.
         say: Function that shows a line to the user.
         manifest: The file that the user has named instead of the home's run, if any.
+        listen: The local address to which the user has limited this home, if any.
     """
 
     run: Run
@@ -42,6 +43,7 @@ class Session:
     bootstraps: Sequence[str] = ()
     say: Callable[[str], None] = print
     manifest: str = ""
+    listen: str | None = None
 
     def open_store(self) -> AmendmentStore:
         """Return the home's copy of the amendment."""
@@ -65,6 +67,7 @@ class Session:
         options = ClientOptions(
             self.addresses,
             identity=Identity.load(self.home.path) if may_need_invitation and has_identity else None,
+            listen=self.listen,
             secret=self.run.link().secret,
             may_be_offline=not self.bootstraps,  # The other addresses are those of peers, which may all have stopped.
         )

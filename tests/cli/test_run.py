@@ -15,12 +15,14 @@ import pytest
 import torch
 from click.testing import CliRunner
 
+from peer.cli.export import command as export_command
 from peer.cli.help import link_argument
 from peer.cli.run import command
 from peer.errors import ConfigError
 from peer.events import StateDecision
 from peer.lm.definition import Definition
 from peer.lm.manifest import Manifest
+from peer.net.grpc_transport import GrpcTransport
 from peer.net.identity import Identity
 from peer.net.join_link import JoinLink
 from peer.net.records.member import Member
@@ -263,6 +265,16 @@ def test_invalid_arguments_are_refused_with_advice(folder: Path, arguments: list
     (folder / "foreign.toml").write_text(Manifest.preset("gpt-nano").sign(Identity.generate()).to_toml())
     with pytest.raises(ConfigError, match=sentence):
         run(*arguments)
+
+
+@pytest.mark.parametrize(("asking", "argument"), [(command, "show"), (export_command, "out")], ids=["show", "export"])
+def test_a_command_that_asks_the_swarm_listens_only_where_its_home_does(asking: click.Command, argument: str) -> None:
+    run("new", "a.toml", "--model", "gpt-nano")
+    shutil.copy("a.toml", Home("home").manifest)
+    Home("home").config.write_text(f'listen = "127.0.0.1"\nbootstrap = ["{NODE.replace("203.0.113.5", "127.0.0.1")}"]')
+    with patch.object(GrpcTransport, "_start_server", side_effect=ConfigError("bound")) as start:
+        CliRunner().invoke(asking, [argument, "--home", "home"])
+    assert {call.args[1] for call in start.call_args_list} == {"127.0.0.1"}
 
 
 def test_modified_manifest_fails_signature_verification(folder: Path) -> None:

@@ -6,6 +6,7 @@ import time
 from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, nullcontext
+from multiprocessing import get_context
 
 import torch
 
@@ -30,8 +31,8 @@ def check_seeds(seeds: range, jobs: int) -> bool:
     failures: dict[str, list[int]] = defaultdict(list)
     applied = Counter[str]()
     total_s = 0.0
-    with ExitStack() as stack:
-        apply = stack.enter_context(ProcessPoolExecutor(jobs)).map if jobs > 1 else map
+    with ExitStack() as stack:  # A forked worker keeps the mutation.
+        apply = stack.enter_context(ProcessPoolExecutor(jobs, get_context("fork"))).map if jobs > 1 else map
         for done, (seed, (violations, names, cpu_s)) in enumerate(
             zip(seeds, apply(_check_seed, seeds), strict=True), 1
         ):

@@ -221,4 +221,6 @@ def client_options(run: Manifest, config: SwarmConfig, home: Home | None) -> Cli
         if access.is_invitation_only and not identity:
             identity = Identity.load(home.path)
     limits = RateLimits(config.max_upload, config.max_download, relay_share=0.0)
-    return ClientOptions(bootstraps, limits, identity, secret=run.link().secret, may_be_offline=has_server)
+    return ClientOptions(
+        bootstraps, limits, identity, listen=config.listen, secret=run.link().secret, may_be_offline=has_server
+    )

@@ -130,7 +130,10 @@ def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> Mo
         path = checkpoint_list.select(home.path, name).path
         found = checkpoint.read(path, run.run_id, parts)
     if found is None:
-        raise ConfigError(f"there is no checkpoint in home '{home.path}' yet; wait until the peer has saved one")
+        raise ConfigError(
+            f"there is no checkpoint in home '{home.path}' yet; wait until its peer has saved one, or get the model "
+            "from the other peers with: peer export FOLDER"
+        )
     for warning in found.warnings:
         logger.info(warning)
     last = found.state.validation

@@ -48,6 +48,9 @@ LIMITS = (
 )
 """The first limit that matches a key applies. Architectures have no common names, but follow these conventions."""
 
+_LAYER_KEYS = ("num_hidden_layers", "n_layer", "n_layers", "num_layers")
+"""Transformers takes a negative number under these keys for zero. Elsewhere, -1 often stands for a default."""
+
 _TRAINING_NOTES = re.compile("train|param|data|sample|example|step|byte|total|seen|tokens$")
 """Keys with which publishers describe how a model was trained. They size nothing."""
 
@@ -56,6 +59,8 @@ def check_sizes(config: Mapping[str, Any], prefix: str = "") -> None:
     """Raise `ConfigError` if a number in a config, or in one of its sub-configs, exceeds its limit."""
     for key, value in config.items():
         name = f"{prefix}{key}"
+        if key in _LAYER_KEYS and isinstance(value, int) and value < 0:
+            raise ConfigError(f"{name[:200]!a} is {value:,}; use a positive number of layers")
         entries = list(_flatten(value))
         for each in entries:
             if isinstance(each, dict) and key != "label2id":  # Its keys are arbitrary words.

@@ -49,8 +49,9 @@ SHOWN_PEERS = 100
 class HomePage:
     """The dashboard page of a local peer, which may be running or stopped."""
 
-    def __init__(self, home: Home) -> None:
+    def __init__(self, home: Home, listen: str | None = None) -> None:
         self.home = home
+        self._listen = listen
         self._reader = HomeReader(home)
         self._samples = Samples(home)
         self._panel = RunPanel()
@@ -116,7 +117,7 @@ class HomePage:
             with suppress(ConfigError):  # raised if no peer has trained in this home yet
                 status = self._reader.read()
                 if run := self._find_served_run():
-                    await self._panel.follow_home(self.home, run)
+                    await self._panel.follow_home(self.home, run, self._listen)
                 elif not (status.is_library or status.is_auxiliary):
                     await self._samples.update(status.checkpoint_round)
             await asyncio.sleep(REFRESH_S)

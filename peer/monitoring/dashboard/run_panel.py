@@ -41,13 +41,13 @@ class RunPanel:
             self._is_wanted.clear()
             await asyncio.sleep(REFRESH_S)
 
-    async def follow_home(self, home: Home, run: Run) -> None:
+    async def follow_home(self, home: Home, run: Run, listen: str | None) -> None:
         """Like `follow`, with the identity and the addresses of the peer in a home."""
         await self._is_wanted.wait()
         store = AmendmentStore(run, home.amendment(run.run_id))
         addresses = known_bootstraps(home, store.current.access.auxiliary_addresses)
         options = ClientOptions(
-            addresses, identity=Identity.load(home.path), secret=run.link().secret, may_be_offline=True
+            addresses, identity=Identity.load(home.path), listen=listen, secret=run.link().secret, may_be_offline=True
         )
         async with connect(options) as network:
             await self.follow(MemberList(network, run, store, is_client=True))

@@ -151,14 +151,14 @@ async def serve(page: HomePage | RunPage, host: str, port: int | None) -> None:
         await runner.cleanup()
 
 
-def serve_home(home: Home, host: str, port: int | None) -> None:
-    """Serve the dashboard for a local peer until a shutdown signal is received.
+def serve_home(home: Home, host: str, port: int | None, listen: str | None) -> None:
+    """Serve the dashboard for a local peer until a shutdown signal is received. `listen` is that peer's setting.
 
     Raises:
         ConfigError: If the address cannot be bound.
     """
     with suppress(KeyboardInterrupt):
-        run_until_signal(serve(HomePage(home), host, port))
+        run_until_signal(serve(HomePage(home, listen), host, port))
 
 
 def serve_run(link: JoinLink, host: str, port: int | None) -> None:

@@ -41,6 +41,7 @@ def test_the_documented_limits_are_exact() -> None:
     [
         ({"model_type": "qwen3", "num_hidden_layers": ABSURD}, "num_hidden_layers"),
         ({"model_type": "qwen3", "num_hidden_layers": 1e9}, "num_hidden_layers"),
+        (LLAMA | {"num_hidden_layers": -3}, "num_hidden_layers"),
         ({"model_type": "gemma3", "text_config": {"num_hidden_layers": ABSURD}}, "text_config.num_hidden_layers"),
         ({"model_type": "gemma3", "vision_config": {"num_labels": ABSURD}}, "vision_config.num_labels"),
         ({"model_type": "gpt_neo", "attention_types": [[["global"], ABSURD]]}, "attention_types"),
@@ -134,7 +135,7 @@ def test_the_default_config_of_every_architecture_is_within_the_limits() -> None
         try:
             settings = configs.config_settings({"model_type": kind})
         except ConfigError as error:  # It has no defaults.
-            assert "the limit is" not in str(error)  # noqa: PT017
+            assert not re.search("the limit is|positive number", str(error))  # noqa: PT017
             continue
         size_limits.check_sizes(settings.to_dict())
         checked += 1
