@@ -274,7 +274,7 @@ class Ending:
     async def _wait_for_others(self) -> None:
         """Publish the verdict, and stay while other peers download the model or may be about to."""
         replica = self._replica
-        active_s = runtime.monotonic()
+        active_s = awaited_s = runtime.monotonic()
         limit_s = active_s + MIN_SERVING_S + 8 * size_of(replica.state.model_tensors) / SERVING_BITS_PER_S
         while replica.stage >= Stage.UNCONFIRMED:
             await self._compare_records()
@@ -285,9 +285,12 @@ class Ending:
             readers = len(set(self._server.readers))
             if readers or self._sync.is_busy:
                 active_s = min(now_s, limit_s)
+            return_s = self._find_return_deadline_s()
+            awaited_s = max(awaited_s, min(return_s, limit_s))
             # A peer measures its model before it decides, and its record takes time to arrive.
-            left_s = active_s + max(self._waiting_s, 2 * self._members.record_age_s) + self._interval_s - now_s
-            if not (readers or self._has_pending_peers()) or left_s <= 0:
+            decided_s = active_s + max(self._waiting_s, 2 * self._members.record_age_s) + self._interval_s
+            left_s = max(decided_s, awaited_s) - now_s
+            if not (readers or now_s < return_s or self._has_pending_peers()) or left_s <= 0:
                 return
             if readers:
                 self._report(f"sending the final model to {counted(readers, 'peer')} (press Ctrl-C to leave now)")
@@ -406,7 +409,7 @@ class Ending:
         return stage >= Stage.UNCONFIRMED and self._is_premature(is_success=stage is Stage.FINAL)
 
     def _is_premature(self, is_success: bool) -> bool:
-        """Return whether a verdict cannot stand, because this peer's loop has ended early and another trains on."""
+        """Return whether a verdict cannot stand, because this peer's loop has ended early and another went on."""
         if self._replica.clock.stage is not Stage.FOLLOWING:
             return False
         online = [each for each in self._find_online() if not self._members.is_auxiliary(each.peer_id)]
@@ -415,7 +418,11 @@ class Ending:
         training = [each.claims for each in online if each.summary.stage is Stage.TRAINING]
         is_training = any(each.step_work and each.tokens_per_s != 0 for each in training)
         counts = [each.summary.tokens for each in online if each.summary.stage in (Stage.TRAINING, Stage.ENDED)]
-        return (is_training and is_success) or max(counts, default=0) > self._replica.summary.tokens
+        own = self._replica.summary
+        final = self._finishers.values()
+        has_final_model = any(own.has_same_model(each, self._replica.status.origin) for each in final)
+        has_other_end = any(map(self._members.is_finisher, final)) and not has_final_model
+        return ((is_training or has_other_end) and is_success) or max(counts, default=0) > own.tokens
 
     @property
     def _awaits_rollback(self) -> bool:
@@ -450,16 +457,21 @@ class Ending:
         progress = [by_partner[name].add(each, now_s) for name, each in distances.items() if each < math.inf]
         return any(progress)
 
-    def _has_pending_peers(self) -> bool:
-        """Return whether another peer may still need this one's model."""
+    def _find_return_deadline_s(self) -> float:
+        """Return the time until which this peer waits for those that have downloaded from it, and have no record."""
         # A peer has no record while it catches up, and may need the final weights after measuring its first download.
         # One that has left the quorum in order to download is sure to return, unlike an exporter.
         members = self._members
         present = members.quorum.known.keys() | {each.peer_id for each in members.live}
-        for name, served_s in self._server.last_served_s.items():
-            patience_s = MAX_PATIENCE_S if name in members.quorum.absent else self._waiting_s
-            if name not in present and runtime.monotonic() - served_s < patience_s:
-                return True
+        deadlines_s = [
+            served_s + (MAX_PATIENCE_S if name in members.quorum.absent else self._waiting_s)
+            for name, served_s in self._server.last_served_s.items()
+            if name not in present
+        ]
+        return max(deadlines_s, default=-math.inf)
+
+    def _has_pending_peers(self) -> bool:
+        """Return whether a peer that is online may still need this one's model."""
         own = self._replica.summary
         origin = self._replica.status.origin
         others = [each.summary for each in self._find_online() if each.summary.stage < Stage.FINAL]

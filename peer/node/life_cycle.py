@@ -459,7 +459,7 @@ class LifeCycle:
             is_responsive = queue.is_idle or queue.turns != turns
             if is_responsive:
                 await parts.replacer.follow_rollback(self.members.amendment.rollback)
-            if not self._has_final_model:
+            if not (self._has_final_model or self._is_behind):  # Leaving to catch up would discard the download.
                 min_stage = Stage.TRAINING if is_responsive else Stage.UNCONFIRMED
                 if await parts.sync.poll(min_stage, can_wait=is_responsive and self._can_stop_training):
                     self._stop_to_catch_up()
