@@ -209,6 +209,39 @@ def test_a_peer_that_wakes_up_in_a_long_step_gets_the_final_model() -> None:
     assert not check(history)
 
 
+def test_a_peer_that_wakes_up_after_the_end_measures_its_download_only_once() -> None:
+    """A download that begins before the peer steps out would be discarded, while its donor gives up."""
+    plan = generate_plain(5)
+    ann, ben = (replace(each, start_s=0.0, max_steps=None, serve=False, burst=1, batch=1) for each in plan.peers[:2])
+    peers = replace(ann, step_s=7.6), replace(ben, step_s=26.0, eval_s=26.0)
+    run = Run("history", rounds=6, round_seconds=20.0, exchange=ExchangeConfig(max_lag=2))
+    history = run_history(replace(plan, run=run, round_s=20.0, peers=peers, faults=(Sleep(1, 80.5, 110.0),)))
+    assert [life.is_one_model for life in history.lives] == [True, True]
+    assert len([at_s for at_s, _ in history.lives[1].logged("state-sync") if at_s > 190]) == 1
+
+
+def test_a_peer_that_has_finished_waits_for_a_member_that_measures_its_download() -> None:
+    """That download lacks the last step, so the member needs another."""
+    plan = generate_plain(5)
+    ann, ben = (replace(each, start_s=0.0, max_steps=None, serve=False, burst=1) for each in plan.peers[:2])
+    peers = replace(ann, step_s=4.35, batch=7), replace(ben, step_s=5.7, eval_s=20.0, batch=1)
+    run = Run("history", rounds=6, round_seconds=10.0, exchange=ExchangeConfig(max_lag=1))
+    history = run_history(replace(plan, run=run, round_s=10.0, validation="shared", peers=peers, faults=()))
+    assert [life.is_one_model for life in history.lives] == [True, True]
+    assert not check(history)
+
+
+def test_a_peer_whose_loop_has_ended_early_takes_the_model_on_which_the_run_then_ends() -> None:
+    """It has its verdict, and is online only for an export, when a joiner spends the budget in one step."""
+    plan = generate_plain(5)
+    ann, ben = (replace(each, start_s=0.0, max_steps=None, step_s=1.0, burst=1) for each in plan.peers[:2])
+    peers = replace(ann, max_steps=5, batch=1, serve=False), replace(ben, start_s=11.0, batch=100, serve=True)
+    run = Run("history", rounds=12, round_seconds=5.0, tokens=20)
+    history = run_history(replace(plan, run=run, round_s=5.0, peers=peers, faults=(RobustExport(0, 3.0, 0.0),)))
+    assert history.lives[0].logged("state-decision", replaced=True, reason="final")
+    assert not check(history)
+
+
 def test_a_model_that_is_downloaded_before_the_news_of_a_rollback_is_rolled_back_too() -> None:
     plan = generate_plain(5)
     ann, ben, cat = (replace(each, start_s=0.0, max_steps=None, serve=False, step_s=1.0) for each in plan.peers[:3])
