@@ -42,6 +42,9 @@ SWEEPS, MAX_SWEEPS_S = 8, 2 * 3600.0
 MIN_SERVING_S, SERVING_BITS_PER_S = 3600.0, 1e6
 """A peer stays for downloads of its final model for at most this time, plus the time for the model at this rate."""
 
+LOOKUP_S = 5.0
+"""Time after which a lookup is taken to show that a member has stepped out."""
+
 REPORT_S = 60.0
 """Interval at which the progress is logged."""
 
@@ -131,8 +134,12 @@ class Ending:
             await self.recognize_final_model()
 
     def observe_members(self) -> None:
-        """Forget the votes that belong to an earlier end of the run."""
+        """Forget the votes that belong to an earlier end of the run, and the downloads of members that are back."""
         self._members.quorum = self._voters
+        served_s = self._server.last_served_s
+        for name in self._members.quorum.select(Presence.ONLINE):
+            if served_s.get(name, math.inf) < runtime.monotonic() - LOOKUP_S:
+                del served_s[name]
 
     async def recognize_final_model(self) -> None:
         """Give the verdict at once if the run has already ended on this peer's model."""

@@ -40,7 +40,10 @@ The timeout doubles each time it expires, because this peer's own connection may
 MAX_DOUBLINGS = 4
 
 MAX_GAP_LAGS = 4
-"""A donor's stored blocks are discarded once the swarm is this many times `max_lag` rounds past the newest of them."""
+"""A donor's stored blocks are discarded once the swarm is this many times `max_lag` rounds past the newest of them.
+
+The state gets the donor's present count, so they are discarded sooner if they clearly lack part of that work.
+"""
 
 MAX_MISMATCHES = 8
 PROGRESS_S = 2.0
@@ -146,7 +149,7 @@ class StateFetcher:
         if file is None or (file.model, file.layout) != (model, layout):
             self._file = None
             file = self._file = await asyncio.to_thread(StateFile, self._home.download, layout, model)
-        max_gap = MAX_GAP_LAGS * self._run.exchange.max_lag
+        max_gap = min(MAX_GAP_LAGS * self._run.exchange.max_lag, max(1, CLEAR_MARGIN * first.round))
         recent = {source.donor for source in file.sources.values() if abs(source.round - first.round) <= max_gap}
         usable = {donor for donor in recent.difference(unlike) if self._members.check_access(donor) is None}
         await asyncio.to_thread(file.discard, file.find_blocks(lambda source: source.donor not in usable))

@@ -499,8 +499,9 @@ def _are_equal(history: History, one: Life, other: Life) -> bool:
 
 
 def _have_failed_to_merge(history: History, one: Life, other: Life) -> bool:
-    """Return whether two models differ, other than because a peer has kept a better one and has said so."""
-    is_excused = _has_kept_better(history, one, other) or _has_kept_better(history, other, one)
+    """Return whether two models differ, unless a peer has kept a better one or has missed one, and has said so."""
+    pairs = permutations((one, other))
+    is_excused = any(_has_kept_better(history, *pair) or _has_missed_more_work(history, *pair) for pair in pairs)
     return not (_are_equal(history, one, other) or is_excused)
 
 
@@ -523,6 +524,12 @@ def _awaits_more_work(history: History, life: Life) -> bool:
     counts = [count for each in others for time_s, count, _ in each.counts if time_s < life.ended_s]
     is_unconfirmed = bool(life.logged("stop", verdict="unconfirmed"))
     return is_unconfirmed and life.is_warned(life.ended_s) and max(counts, default=0) > life.counter.total
+
+
+def _has_missed_more_work(history: History, life: Life, partner: Life) -> bool:
+    """Return whether the model of which a peer was warned has returned after its exit, and a partner has its work."""
+    before = [count for at_s, count, _ in partner.counts if at_s <= life.ended_s][-1:]
+    return any(partner.counter.total > (1 + MORE_WORK) * each for each in before) and _awaits_more_work(history, life)
 
 
 def _is_clearly_worse(progress: float, reference: float) -> bool:

@@ -20,6 +20,7 @@ from tests.histories.faults import (
     Leave,
     LostDisk,
     Partition,
+    Pause,
     RobustExport,
     Sleep,
     Stall,
@@ -215,9 +216,9 @@ def test_a_peer_that_wakes_up_after_the_end_measures_its_download_only_once() ->
     ann, ben = (replace(each, start_s=0.0, max_steps=None, serve=False, burst=1, batch=1) for each in plan.peers[:2])
     peers = replace(ann, step_s=7.6), replace(ben, step_s=26.0, eval_s=26.0)
     run = Run("history", rounds=6, round_seconds=20.0, exchange=ExchangeConfig(max_lag=2))
-    history = run_history(replace(plan, run=run, round_s=20.0, peers=peers, faults=(Sleep(1, 80.5, 110.0),)))
+    history = run_history(replace(plan, run=run, round_s=20.0, peers=peers, faults=(Sleep(1, 80.5, 100.0),)))
     assert [life.is_one_model for life in history.lives] == [True, True]
-    assert len([at_s for at_s, _ in history.lives[1].logged("state-sync") if at_s > 190]) == 1
+    assert len([at_s for at_s, _ in history.lives[1].logged("state-sync") if at_s > 180]) == 1
 
 
 def test_a_peer_that_has_finished_waits_for_a_member_that_measures_its_download() -> None:
@@ -228,6 +229,27 @@ def test_a_peer_that_has_finished_waits_for_a_member_that_measures_its_download(
     run = Run("history", rounds=6, round_seconds=10.0, exchange=ExchangeConfig(max_lag=1))
     history = run_history(replace(plan, run=run, round_s=10.0, validation="shared", peers=peers, faults=()))
     assert [life.is_one_model for life in history.lives] == [True, True]
+    assert not check(history)
+
+
+def test_a_peer_that_has_finished_does_not_wait_for_a_member_that_has_downloaded_trained_and_left() -> None:
+    plan = generate_plain(5)
+    ann, ben = (replace(each, start_s=0.0, max_steps=None, serve=False, step_s=1.0) for each in plan.peers[:2])
+    run = Run("history", rounds=6, round_seconds=10.0)
+    plan = replace(plan, run=run, round_s=10.0, peers=(ann, replace(ben, start_s=15.0)))
+    first = run_history(replace(plan, faults=(Leave(1, 45.0, math.inf),))).lives[0]
+    assert first.is_one_model and first.ended_s < first.trained_until_s + 10
+
+
+def test_a_serving_peer_may_take_a_model_that_returns_after_its_partner_has_given_up() -> None:
+    plan = generate_plain(5)
+    ann, ben, cat = (replace(each, start_s=0.0, max_steps=None, serve=False, step_s=1.0) for each in plan.peers[:3])
+    peers = replace(ann, batch=1, serve=True), replace(ben, batch=1), replace(cat, batch=1000)
+    run = Run("history", rounds=9, round_seconds=10.0, exchange=ExchangeConfig(max_lag=1))
+    faults = (Pause(0, 15.0, 80.0), Pause(1, 15.0, 80.0), Leave(2, 85.0, 200.0))
+    history = run_history(replace(plan, run=run, round_s=10.0, peers=peers, faults=faults))
+    serving, partner = history.lives[:2]
+    assert serving.is_one_model and not partner.is_one_model and partner.ended_s < 285
     assert not check(history)
 
 

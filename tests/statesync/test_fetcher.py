@@ -288,7 +288,9 @@ async def test_a_download_resumes_after_kill_9_without_fetching_a_block_again(hu
     assert is_state_of(joiner.replica.state, ann)
 
 
-@pytest.mark.parametrize("change", ["nothing", "donor has left", "donor is blocked", "much later", "rollback"])
+@pytest.mark.parametrize(
+    "change", ["nothing", "donor has left", "donor is blocked", "more work", "much later", "rollback"]
+)
 async def test_a_restarted_joiner_keeps_the_blocks_that_are_still_valid(
     hub: MemoryHub, tmp_path: Path, change: str
 ) -> None:
@@ -298,10 +300,12 @@ async def test_a_restarted_joiner_keeps_the_blocks_that_are_still_valid(
     if change != "nothing":
         await ben.start()
     joiner = Joiner(hub, tmp_path, run=ORGANIZED)
-    if change in ("donor has left", "much later"):
+    if change in ("donor has left", "more work", "much later"):
         hub.kill("ann")
     if change == "donor is blocked":
         joiner.members.amendments.current = Amendment(1, AccessList(frozenset({"ann"})))
+    elif change == "more work":
+        ben.state.round = 15
     elif change == "much later":
         ben.state.round = 13 + MAX_GAP_LAGS * LAG
     elif change == "rollback":
