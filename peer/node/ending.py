@@ -57,6 +57,12 @@ AWAITS_ROLLBACK = Verdict(
     "the organizer has to roll back to another checkpoint",
 )
 
+AWAITS_RETURNED_MODEL = Verdict(
+    Outcome.UNCONFIRMED,
+    "a member has returned with a model that has more work, which this peer lacks; run the same command again while "
+    "that member is online",
+)
+
 UNSAVED = Verdict(
     Outcome.UNCONFIRMED,
     "the final model could not be saved; free some disk space, and run the same command again while a peer serves it",
@@ -275,6 +281,8 @@ class Ending:
             if replica.run.organizer:
                 advice += ", and the organizer can let the run end by blocking that member"
             return Verdict(Outcome.UNCONFIRMED, f"{warning}. {advice}")
+        if not finishers and self._offline_models.has_returned:
+            return AWAITS_RETURNED_MODEL
         names = self._members.amendment.access.invited
         return judge(self._voters, finishers, replica.summary, replica.status.origin, names)
 

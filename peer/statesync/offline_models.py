@@ -40,6 +40,7 @@ class OfflineModelAlarm:
         self._is_on = False
         self._is_logged = True
         self._records: list[Member] = []
+        self._holder_id = ""  # the last member of whose model this peer has been warned
 
     async def refresh(self) -> None:
         """Look up the members' last records, and raise or clear the alarm."""
@@ -49,15 +50,15 @@ class OfflineModelAlarm:
     @property
     def warning(self) -> str:
         """Who is offline with a model that is clearly ahead, and what to do about it, or an empty string."""
-        members = self._members
-        # The member list is outdated after a pause, so the last records are also used to tell who is online.
-        known = [*(each for each in self._records if each.addresses), *members.live]
-        online = {each.peer_id: each.summary for each in known if is_fresh(each, members.now())}
-        summaries = [self._replica.summary, *online.values()]
-        worse = {prefix for each in summaries for prefix in each.rejected}
-        offline = [each for each in self._records if each.peer_id not in online and self._is_usable(each, worse)]
-        holder = find_offline_model(offline, summaries)
+        holder = self._find_holder()
         return self._describe(holder) if holder else ""
+
+    @property
+    def has_returned(self) -> bool:
+        """Whether the model of the last warning is online again, and this peer has yet to get it or to reject it."""
+        own = self._replica.summary
+        holder = self._find_online().get(self._holder_id)
+        return bool(holder and self._is_usable(holder, own.rejected) and holder.summary.has_clearly_more_work(own))
 
     async def run(self, delay_s: float = 0.0) -> None:
         """Check after a delay, and then periodically until cancelled.
@@ -76,8 +77,23 @@ class OfflineModelAlarm:
                 self._update()
             await asyncio.sleep(CHECK_S)
 
+    def _find_online(self) -> dict[str, Member]:
+        # The member list is outdated after a pause, so the last records are also used to tell who is online.
+        known = [*(each for each in self._records if each.addresses), *self._members.live]
+        return {each.peer_id: each for each in known if is_fresh(each, self._members.now())}
+
+    def _find_holder(self) -> Member | None:
+        online = self._find_online()
+        summaries = [self._replica.summary, *(each.summary for each in online.values())]
+        worse = {prefix for each in summaries for prefix in each.rejected}
+        offline = [each for each in self._records if each.peer_id not in online and self._is_usable(each, worse)]
+        return find_offline_model(offline, summaries)
+
     def _update(self) -> None:
-        warning = self.warning
+        warning = ""
+        if holder := self._find_holder():
+            self._holder_id = holder.peer_id
+            warning = self._describe(holder)
         if self._is_on != bool(warning) or not self._is_logged:
             self._is_logged = True
             self._is_on = bool(warning)

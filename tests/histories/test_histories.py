@@ -241,15 +241,17 @@ def test_a_peer_that_has_finished_does_not_wait_for_a_member_that_has_downloaded
     assert first.is_one_model and first.ended_s < first.trained_until_s + 10
 
 
-def test_a_serving_peer_may_take_a_model_that_returns_after_its_partner_has_given_up() -> None:
+def test_a_serving_peer_takes_the_model_that_it_was_warned_of_when_that_returns() -> None:
+    """Its partner has given up by then, and has left a vote for the lesser model."""
     plan = generate_plain(5)
     ann, ben, cat = (replace(each, start_s=0.0, max_steps=None, serve=False, step_s=1.0) for each in plan.peers[:3])
     peers = replace(ann, batch=1, serve=True), replace(ben, batch=1), replace(cat, batch=1000)
     run = Run("history", rounds=9, round_seconds=10.0, exchange=ExchangeConfig(max_lag=1))
     faults = (Pause(0, 15.0, 80.0), Pause(1, 15.0, 80.0), Leave(2, 85.0, 200.0))
     history = run_history(replace(plan, run=run, round_s=10.0, peers=peers, faults=faults))
-    serving, partner = history.lives[:2]
-    assert serving.is_one_model and not partner.is_one_model and partner.ended_s < 285
+    serving, partner, _, returned = history.lives[:4]
+    assert not partner.is_one_model and partner.ended_s < returned.started_s
+    assert serving.is_one_model and returned.is_one_model and serving.counter.total > 80_000
     assert not check(history)
 
 
