@@ -11,7 +11,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from peer.errors import ConfigError
-from tests.histories.faults import Amend, DhtCut, Error, FullDisk, LostDisk, Partition, Stall, StreamCut
+from tests.histories.faults import Amend, DhtCut, Error, FullDisk, LostDisk, Partition, Sleep, Stall, StreamCut
 from tests.histories.history import MORE_WORK, History, Life
 from tests.histories.work import UNCOUNTED_SWEEPS
 from tests.histories.world import InjectedError
@@ -224,7 +224,8 @@ def joiners_get_recent_models(history: History) -> Iterator[Case]:
     """A peer that adopts the state of a donor gets a model that the donor has held during the download."""
     for life, donor in permutations(history.lives, 2):
         for time_s, source, progress in life.adopted:
-            downloads = [at_s - record["seconds"] for at_s, record in life.logged("state-sync") if at_s <= time_s]
+            logged = [(at_s, record["seconds"]) for at_s, record in life.logged("state-sync") if at_s <= time_s]
+            downloads = [_began_s(history, life, *each) for each in logged]
             if source != donor.peer_id or not donor.started_s < downloads[-1] < donor.ended_s:
                 continue
             yield None
@@ -600,6 +601,15 @@ def _arrival_s(history: History, life: Life) -> float:
     """
     is_evaluating = life.resumable is None and history.plan.validation != "none"
     return life.started_s + is_evaluating * history.plan.machines[life.peer].eval_s
+
+
+def _began_s(history: History, life: Life, ended_s: float, seconds: float) -> float:
+    """Return when something began that a peer has timed. Its clock stands still while its machine is suspended."""
+    began_s = ended_s - seconds
+    for fault, over_s in sorted(history.faults.items(), key=lambda each: -each[1]):
+        if isinstance(fault, Sleep) and fault.peer == life.peer and began_s < over_s <= ended_s:
+            began_s -= over_s - fault.at_s
+    return began_s
 
 
 def _rollback_s(history: History) -> float:

@@ -199,6 +199,19 @@ def test_a_peer_whose_loop_has_stood_still_takes_over_the_work_of_its_only_partn
     assert not check(history)
 
 
+def test_a_download_that_a_suspend_interrupts_has_the_model_and_the_count_of_its_beginning() -> None:
+    plan = generate_plain(5)
+    slow = replace(plan.peers[1].connection, latency_s=0.2)
+    ann, ben = (replace(each, max_steps=None, serve=False, step_s=1.0, connection=slow) for each in plan.peers[:2])
+    peers = replace(ann, start_s=0.0), replace(ben, start_s=3.0)
+    plan = replace(plan, run=Run("history", rounds=6, round_seconds=10.0), round_s=10.0, peers=peers)
+    ((done_s, _),) = run_history(replace(plan, faults=())).lives[1].logged("state-sync")
+    history = run_history(replace(plan, faults=(Sleep(1, done_s - 0.1, 35.0),)))
+    adopted_s, _, progress = history.lives[1].adopted[0]
+    assert adopted_s > done_s + 30 and progress < 0.3
+    assert not check(history)
+
+
 def test_a_peer_that_wakes_up_in_a_long_step_gets_the_final_model() -> None:
     """It can catch up only after that step, and its partner finishes meanwhile."""
     plan = generate_plain(5)
