@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from peer.run.definition import ExchangeConfig, Run
@@ -39,6 +40,7 @@ from tests.histories.invariants import INVARIANTS, MAX_DIVERGENCE, Violation, ch
 from tests.histories.mutations import DISHONEST_MUTATIONS, MUTATIONS, Mutation, no_final_averaging, unseen_codec_error
 from tests.histories.run import run_history
 from tests.histories.timeline import digest
+from tests.histories.work import Ledger
 
 FAST_SEEDS = [1, 3, 8, 9, 10, 11, 15, 16, 17, 22, 24, 29, 30, 36, 37, 45, 47, 100_002, 100_004, 300_004]
 """Together, these have every kind of fault, two intruders and an auxiliary peer. Most end with peers that can agree."""
@@ -163,6 +165,15 @@ def test_large_weights_that_have_hardly_moved_may_differ_in_their_last_bits(trai
     initial = {name: each.detach() for name, each in task.build_model(0).items()}
     one, other = ({name: each + share * trained for name, each in initial.items()} for share in (1.0, 0.9))
     assert (task.divergence(one, other) <= MAX_DIVERGENCE) == is_same
+
+
+@pytest.mark.parametrize(("started_s", "arriving"), [(0.0, 0), (5.0, 100)], ids=["one process", "a restart"])
+def test_a_step_that_its_peer_has_lost_may_stay_on_its_way(started_s: float, arriving: int) -> None:
+    """A partner holds a trace of the first step, and all of the second."""
+    ledger = Ledger([100], [1.0], 10.0)
+    ledger.add_step(0, 1.0)
+    ledger.add_step(0, 6.0, started_s)
+    assert ledger.sum_work(ledger.find_arriving(np.array([0.001, 1.0]))) == arriving
 
 
 def test_a_stop_signal_does_not_hide_the_error_with_which_a_peer_is_leaving() -> None:
