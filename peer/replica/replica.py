@@ -406,11 +406,6 @@ class Replica:
         self._recent_counts.append((state.round, state.tokens))
         while self._recent_counts[0][0] <= state.round - self.spreading_rounds:
             _, state.settled_tokens = self._recent_counts.popleft()
-        # A download or a checkpoint brings recent work without its rounds. It settles evenly, or else it would stay
-        # recent forever in a swarm whose sessions are short.
-        first_round, first_tokens = self._recent_counts[0]
-        if (rounds_left := first_round + self.spreading_rounds - state.round) > 1:
-            state.settled_tokens += int(max(0, first_tokens - state.settled_tokens) / (rounds_left + 1))
 
     @property
     def lr_factor(self) -> float:

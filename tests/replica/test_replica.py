@@ -144,14 +144,3 @@ def test_a_pause_lowers_the_work_weight_only_by_its_share_of_the_round(pause_at_
     weights = [peer.replica.work_weight] + [peer.train(1).replica.work_weight for _ in range(360)]
     assert math.sqrt(1 - 13 / 120) - 1e-9 <= min(weights) < 1
     assert weights[-1] == pytest.approx(1)
-
-
-def test_recent_work_settles_although_no_session_outlasts_the_window() -> None:
-    peer = Peer(RUN, torch.full((2,), 0.01), 1)
-    window = peer.replica.spreading_rounds
-    for _ in range(20):
-        peer.replica = Replica(RUN, peer.replica.state, peer.optimizer, now=lambda: peer.now_s)
-        peer.train(3 * 16)
-    summary = peer.replica.summary
-    assert window > 3 and summary.round == 60
-    assert window / 2 < summary.recent_tokens / (summary.tokens / 60) < 2 * window
