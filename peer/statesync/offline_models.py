@@ -17,6 +17,9 @@ CHECK_S = 20.0
 CHECKS_PER_LOOKUP = 15
 """Number of checks after which the last records are looked up again."""
 
+MAX_LEAD_ROUNDS = 10
+"""Lead in rounds beyond which any lead in work counts. After short sessions, much older work is reported as recent."""
+
 
 def find_offline_model(records: Sequence[Member], online: Collection[StateSummary]) -> Member | None:
     """Return the first of the members' last records whose model is clearly ahead of all that are online."""
@@ -25,7 +28,8 @@ def find_offline_model(records: Sequence[Member], online: Collection[StateSummar
         if one.generation != other.generation:
             return one.generation > other.generation
         # A peer that leaves takes along its last steps, which it has not yet averaged, so a small lead is normal.
-        return one.tokens - other.tokens > one.recent_tokens / 2
+        is_later = one.round - other.round > MAX_LEAD_ROUNDS
+        return one.tokens - other.tokens > (0 if is_later else one.recent_tokens / 2)
 
     return next((each for each in records if all(is_ahead(each.summary, other) for other in online)), None)
 
