@@ -234,7 +234,8 @@ def test_upgrade(runbook: Runbook) -> None:
     runbook.train("Ada", "server")
     report = runbook.show_when("training")
     assert members(report)["Ada"]["version"] == report["servers"][0]["version"] == NEXT
-    assert runbook.events("Ada", "start")[-1]["round"] >= saved.round and report["work"] > saved.tokens
+    assert runbook.events("Ada", "start")[-1]["round"] >= saved.round and report["work"] >= saved.tokens
+    runbook.until(lambda: runbook.show()["work"] > saved.tokens)  # The first record has the checkpoint's count.
 
 
 def test_extend(runbook: Runbook) -> None:
