@@ -63,10 +63,10 @@ async def collect_ballots(members: MemberList, replica: Replica) -> Ballots:
         read_ballots(members, replica), key=lambda each: (not is_fresh(each, members.now()), -each.summary.tokens)
     )
     asked = records[:MAX_ASKED]
-    began_s = runtime.monotonic()
+    began_s = runtime.uptime()  # This clock also runs during a suspend.
     answers = await _request_summaries(members, asked, replica)
     # If the requests took a long time, the earliest responses are outdated and must be requested again.
-    if runtime.monotonic() - began_s > max(1.0, replica.status.round_s):
+    if runtime.uptime() - began_s > max(1.0, replica.status.round_s):
         answers = await _request_summaries(members, answers, replica)
     fresh = {each.peer_id: each for each in read_ballots(members, replica) if is_fresh(each, members.now())}
     silent = {each.peer_id: replace(fresh[each.peer_id], addresses=()) for each in asked if each.peer_id in fresh}
