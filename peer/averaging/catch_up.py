@@ -17,6 +17,7 @@ the next exchange.
 
 import math
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from peer.errors import ProtocolError
 from peer.membership.work_counter import WorkCounter
@@ -26,6 +27,31 @@ TRANSIT_SWEEPS = 3
 """A peer may lack what the other members do in this many sweeps of the slower partner, without having a backlog."""
 
 
+class Side(NamedTuple):
+    """What both partners know about one side of an exchange.
+
+    Attributes:
+        pull: The fraction of the way by which the work weights move this side.
+    """
+
+    peer_id: str
+    work: WorkCounter
+    mixing: Mixing
+    pull: float
+
+    def count_in_transit(self, partner: Side) -> float:
+        """Return how much of the work that this side lacks of its partner's is explained by the delay of gossip.
+
+        That excludes its own work, which it can only have lost. Work in transit stays diluted if its author leaves, so
+        a heavier side that holds little work has little in transit. Its partner then keeps at least half of its work.
+        """
+        transit_s = TRANSIT_SWEEPS * max(self.mixing.sweep_s, partner.mixing.sweep_s)
+        lost = max(0, partner.work.work_of(self.peer_id) - self.work.work_of(self.peer_id))
+        excess = partner.pull - self.pull
+        harmless = self.work.total / excess if excess > 0 else math.inf
+        return min(transit_s * self.mixing.others_per_s, self.work.count_missing(partner.work) - lost, harmless)
+
+
 @dataclass(frozen=True)
 class Gap:
     """The work that only one side of an exchange holds in the exchanged slices.
@@ -33,8 +59,8 @@ class Gap:
     Attributes:
         lacking: The work that only the partner holds.
         lead: The work that only this peer holds.
-        own_transit: The work that may be in transit to this peer.
-        partner_transit: The work that may be in transit to the partner.
+        own_transit: The part of `lacking` that is in transit.
+        partner_transit: The part of `lead` that is in transit.
     """
 
     lacking: int = 0
@@ -43,14 +69,13 @@ class Gap:
     partner_transit: float = 0.0
 
     @classmethod
-    def between(cls, own: WorkCounter, partner: WorkCounter, own_mixing: Mixing, partner_mixing: Mixing) -> Gap:
+    def between(cls, own: Side, partner: Side) -> Gap:
         """Compare the two sides' counters. The partner arrives at the same result, with the roles exchanged."""
-        transit_s = TRANSIT_SWEEPS * max(own_mixing.sweep_s, partner_mixing.sweep_s)
         return cls(
-            lacking=own.count_missing(partner),
-            lead=partner.count_missing(own),
-            own_transit=transit_s * own_mixing.others_per_s,
-            partner_transit=transit_s * partner_mixing.others_per_s,
+            lacking=own.work.count_missing(partner.work),
+            lead=partner.work.count_missing(own.work),
+            own_transit=own.count_in_transit(partner),
+            partner_transit=partner.count_in_transit(own),
         )
 
     @property

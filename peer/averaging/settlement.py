@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import dataclass, field
 
 from peer.averaging.bandwidth_account import BandwidthAccount
-from peer.averaging.catch_up import Gap
+from peer.averaging.catch_up import Gap, Side
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.exchange import Exchange
 from peer.averaging.gate_inputs import GateInputs
@@ -60,7 +60,11 @@ class Settlement:
             self.changed.notify()
 
         assert exchange.protocol is not None
-        exchange.gap = Gap.between(exchange.protocol.own_work, exchange.protocol.partner_work, *exchange.mixings)
+        own_mixing, partner_mixing = exchange.mixings
+        exchange.gap = Gap.between(
+            Side(self.members.peer_id, exchange.protocol.own_work, own_mixing, exchange.pull),
+            Side(exchange.partner, exchange.protocol.partner_work, partner_mixing, 1 - exchange.pull),
+        )
         self.gate_inputs.record_movement(exchange)
         slices = self.account.pacers.main.slices
         exchange.work = report_new_work(

@@ -45,7 +45,7 @@ class ShadowTracers:
 
     def add_step(self, life: Life, time_s: float) -> None:
         """Give a model the tracer of a new step."""
-        number = self._ledger.add_step(life.peer, time_s, life.started_s)
+        number = self._ledger.add_step(life.peer, time_s)
         self._steps_s.append(time_s)
         self._tracers[life] = self._pad(self._tracers[life])
         self._tracers[life][..., number] = 1.0

@@ -9,13 +9,13 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 from peer.run.definition import ExchangeConfig, Run
 from tests.histories.faults import (
     KINDS,
     Amend,
+    Crash,
     DhtCut,
     Error,
     Leave,
@@ -40,7 +40,6 @@ from tests.histories.invariants import INVARIANTS, MAX_DIVERGENCE, Violation, ch
 from tests.histories.mutations import DISHONEST_MUTATIONS, MUTATIONS, Mutation, no_final_averaging, unseen_codec_error
 from tests.histories.run import run_history
 from tests.histories.timeline import digest
-from tests.histories.work import Ledger
 
 FAST_SEEDS = [1, 3, 8, 9, 10, 11, 15, 16, 17, 22, 24, 29, 30, 36, 37, 45, 47, 100_002, 100_004, 300_004]
 """Together, these have every kind of fault, two intruders and an auxiliary peer. Most end with peers that can agree."""
@@ -167,15 +166,6 @@ def test_large_weights_that_have_hardly_moved_may_differ_in_their_last_bits(trai
     assert (task.divergence(one, other) <= MAX_DIVERGENCE) == is_same
 
 
-@pytest.mark.parametrize(("started_s", "arriving"), [(0.0, 0), (5.0, 100)], ids=["one process", "a restart"])
-def test_a_step_that_its_peer_has_lost_may_stay_on_its_way(started_s: float, arriving: int) -> None:
-    """A partner holds a trace of the first step, and all of the second."""
-    ledger = Ledger([100], [1.0], 10.0)
-    ledger.add_step(0, 1.0)
-    ledger.add_step(0, 6.0, started_s)
-    assert ledger.sum_work(ledger.find_arriving(np.array([0.001, 1.0]))) == arriving
-
-
 def test_a_stop_signal_does_not_hide_the_error_with_which_a_peer_is_leaving() -> None:
     """The peer waits for its step in order to save, and the signal arrives meanwhile."""
     plan = generate_plain(5)
@@ -207,6 +197,29 @@ def test_a_peer_whose_loop_has_stood_still_takes_over_the_work_of_its_only_partn
     progress = history.lives[0].progress
     reached = max(each for time_s, each in progress if time_s < 20)
     assert min(each for time_s, each in progress if time_s >= 20) > 0.97 * reached
+    assert not check(history)
+
+
+def test_a_light_peer_keeps_the_work_that_it_alone_has_received_from_a_peer_that_has_crashed() -> None:
+    """Its other partner is heavier, holds hardly any work, and cannot know yet of the crash."""
+    plan = generate(44551)
+    history = run_history(replace(plan, faults=tuple(each for each in plan.faults if isinstance(each, Crash))))
+    progress = next(life.progress for life in history.lives if life.peer == 1)
+    reached = max(each for time_s, each in progress if time_s < 36)
+    assert min(each for time_s, each in progress if time_s >= 36) > reached / 2 > 0.25
+    assert not check(history)
+
+
+def test_a_joiner_asks_again_if_it_is_suspended_while_it_waits_for_an_answer() -> None:
+    """That answer is from round 0, and the run has ended by the time it is read."""
+    plan = generate_plain(5)
+    slow = replace(plan.peers[1].connection, latency_s=0.1)
+    ann, ben = (replace(each, max_steps=None, serve=False, step_s=1.0, connection=slow) for each in plan.peers[:2])
+    peers = replace(ann, start_s=0.0, serve=True), replace(ben, start_s=0.5, uses_link=True)
+    run = Run("history", rounds=5, round_seconds=5.0)
+    faults = (Sleep(0, 0.8, 10.0), Sleep(1, 4.0, 80.0))
+    history = run_history(replace(plan, run=run, round_s=5.0, has_organizer=True, peers=peers, faults=faults))
+    assert history.lives[1].logged("state-decision", replaced=True, reason="untrained")
     assert not check(history)
 
 

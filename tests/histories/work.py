@@ -36,7 +36,6 @@ class Ledger:
     def __init__(self, batches: Sequence[int], steps_s: Sequence[float], period_s: float) -> None:
         self.peers = np.zeros(0, np.int64)
         self.periods = np.zeros(0, np.int64)
-        self._starts_s = np.zeros(0)
         self._period_s = period_s
         self._batches = batches
         self._steps_s = steps_s
@@ -45,13 +44,12 @@ class Ledger:
         self._by_peer = [0] * len(batches)
         self._by_period = defaultdict[int, int](int)
 
-    def add_step(self, peer: int, time_s: float, started_s: float = 0.0) -> int:
-        """Record a step of a process that has started at `started_s`, and return the step's number."""
+    def add_step(self, peer: int, time_s: float) -> int:
+        """Record a step, and return its number."""
         number = len(self.peers)
         period = int(time_s // self._period_s)
         self.peers = np.append(self.peers, peer)
         self.periods = np.append(self.periods, period)
-        self._starts_s = np.append(self._starts_s, started_s)
         self._by_peer[peer] |= 1 << number
         self._by_period[period] |= 1 << number
         return number
@@ -64,17 +62,15 @@ class Ledger:
         """Return the steps that have begun to reach a model, and follow within a few periods on those that it contains.
 
         An exchange moves the whole count, but only a part of the difference between the weights. If the peer that took
-        these steps then leaves, or returns without them, the rest never arrives.
+        these steps then leaves, the rest never arrives.
         """
         peers = self.peers[: len(tracers)]
         periods = self.periods[: len(tracers)]
         is_contained = tracers > self._thresholds[peers]
         is_arriving = np.zeros(len(tracers), np.bool_)
-        starts_s = self._starts_s[: len(tracers)]
-        for peer, started_s in set(zip(peers, starts_s, strict=True)):
-            is_own = (peers == peer) & (starts_s == started_s)
-            last = np.flatnonzero(is_contained & is_own).max(initial=-1)
-            begun = last + 1 + np.flatnonzero(((tracers > 0) & is_own)[last + 1 :])
+        for peer in np.unique(peers):
+            last = np.flatnonzero(is_contained & (peers == peer)).max(initial=-1)
+            begun = last + 1 + np.flatnonzero(((tracers > 0) & (peers == peer))[last + 1 :])
             is_arriving[begun] = periods[begun] < periods[begun[:1]].sum() + UNCOUNTED_SWEEPS
         return self.select(is_arriving).steps
 
