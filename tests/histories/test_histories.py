@@ -124,6 +124,15 @@ def test_the_invariants_hold_if_a_partition_outlasts_the_run() -> None:
     assert [each.is_one_model for each in history.lives[:3]] == [each.peer == 0 for each in history.lives[:3]]
 
 
+def test_losing_the_dht_does_not_reveal_a_goodbye_from_across_a_partition() -> None:
+    plan = generate_plain(5)
+    peers = tuple(replace(each, start_s=0.0, max_steps=None, serve=False, step_s=1.0) for each in plan.peers[:2])
+    run = Run("history", rounds=5, round_seconds=10.0)
+    faults = (Partition(0, 25.0, 600.0, (0,)), Leave(1, 30.0, math.inf), DhtCut(0, 40.0, 20.0))
+    history = run_history(replace(plan, run=run, round_s=10.0, peers=peers, faults=faults))
+    assert not check(history) and "cut_off_peers_report_no_success" in find_applied(history)
+
+
 def test_the_invariants_hold_if_the_fastest_peer_takes_its_model_offline() -> None:
     plan = generate_plain(5)
     first, second = (replace(each, max_steps=None, serve=False, uses_link=False, step_s=1.0) for each in plan.peers[:2])

@@ -548,8 +548,9 @@ class FaultyNetwork(MemoryNetwork):
         found = []
         for record in super()._visible_records(run_id, retention_s):
             before = cuts.get(self.peer_id, cuts.get(record.peer_id)) if record.peer_id != self.peer_id else None
-            found.append(record if before is None else before.get((run_id, record.peer_id)))
-        return [each for each in found if each is not None and each.expires_s + retention_s > self.now()]
+            if last := record if before is None else before.get((run_id, record.peer_id)):
+                found.append(min(record, last, key=lambda each: each.expires_s))  # A partition may have come first.
+        return [each for each in found if each.expires_s + retention_s > self.now()]
 
 
 class _TimelineHandler(logging.Handler):
