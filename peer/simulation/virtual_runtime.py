@@ -20,8 +20,9 @@ import asyncio
 import heapq
 import itertools
 import math
+import operator
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, copy_context
@@ -36,6 +37,9 @@ from peer.system.runtime import Runtime
 
 EPOCH_S = 1_800_000_000.0
 """The Unix time at which every simulation starts."""
+
+BACKTRACE_FRAMES = 64
+"""Number of C frames that torch walks for each of its errors. It may crash beyond those of the current greenlet."""
 
 
 class Deadlock(RuntimeError):
@@ -319,8 +323,11 @@ class VirtualThread(greenlet):
         self.wake()
 
     def run(self) -> None:
+        calls: Iterator[object] = map(operator.call, [self._work])
+        for _ in range(BACKTRACE_FRAMES):  # Each iterator adds a frame to the C stack.
+            calls = enumerate(calls)
         try:
-            self._work()
+            next(calls)
         finally:
             del self.loop.threads[self]
 

@@ -3,12 +3,14 @@
 import ast
 import asyncio
 import re
+from collections.abc import Coroutine
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
 
-from peer.simulation.virtual_runtime import Deadlock, VirtualProcess, run_virtual
+from peer.simulation.virtual_runtime import Deadlock, VirtualProcess, VirtualRunner, run_virtual
 from peer.system import runtime
 
 ROOT = Path(__file__).parents[2]
@@ -135,3 +137,27 @@ def test_the_simulated_packages_use_neither_clock_nor_randomness_nor_threads_of_
         if SYSTEM_CALL.fullmatch(ast.unparse(node.func)) or ast.unparse(node) == "random.Random()"
     ]
     assert len(SIMULATED) > 40 and not found
+
+
+def test_torch_can_raise_an_error_in_a_thread_that_continues_under_another_c_stack() -> None:
+    errors = []
+
+    def work() -> None:
+        for _ in range(40):
+            runtime.sleep(1)
+            with pytest.raises(RuntimeError) as error:
+                torch.ones(2) @ torch.ones(3)
+            errors.append(error)
+
+    async def start() -> None:
+        VirtualProcess("ann").start_thread(work)
+        await asyncio.sleep(0.5)
+
+    def run_below(depth: int, main: Coroutine[Any, Any, None]) -> object:
+        return sorted([0], key=lambda _: run_below(depth - 1, main)) if depth else runner.run(main)
+
+    with VirtualRunner() as runner:
+        run_below(7, start())
+        for depth in range(40):
+            run_below(depth, asyncio.sleep(1))
+    assert len(errors) == 40
