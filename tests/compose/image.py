@@ -6,8 +6,9 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+
+import pytest
 
 from tests.compose.engine import Engine, call
 
@@ -27,10 +28,8 @@ TMPDIR="$1" mmdebstrap --quiet --variant=minbase --include=python3,ca-certificat
 def build(engine: Engine, folder: Path) -> dict[str, object]:
     """Download base and wheels; return the build section of a compose file that uses them."""
     wheels = folder / "wheels"
-    with ThreadPoolExecutor() as pool:
-        made = [pool.submit(_import_base, engine, folder), pool.submit(_fetch_wheels, wheels)]
-    for each in made:
-        each.result()
+    _fetch_wheels(wheels)
+    _import_base(engine, folder)
     return {
         "network": "host",
         "args": {"BASE": BASE, "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": f"http://127.0.0.1:{PORT}/"},
@@ -54,8 +53,12 @@ def _import_base(engine: Engine, folder: Path) -> None:
 def _fetch_wheels(wheels: Path) -> None:
     """Download the image's dependencies, using this machine's pip configuration."""
     pip = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--dest", str(wheels)]
+    torch = subprocess.run(
+        [*pip, "--retries=0", "-r", "compose/torch-cpu.txt"], cwd=ROOT, capture_output=True, text=True
+    )
+    if torch.returncode:
+        pytest.skip(f"needs the CPU build of torch: {torch.stderr.splitlines()[-1]}")
     call(*pip, "--no-build-isolation", "-r", "compose/requirements.txt", cwd=ROOT)
-    call(*pip, "-r", "compose/torch-cpu.txt", cwd=ROOT)
 
 
 @contextlib.contextmanager
