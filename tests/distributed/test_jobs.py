@@ -2,7 +2,6 @@
 
 import os
 import signal
-import socket
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +18,7 @@ from peer.replica.checkpoints import checkpoint
 from peer.replica.state import State
 from peer.system.home import Home
 from tests.support.jobs import RunningJob, start_job
+from tests.support.ports import choose_port
 from tests.support.process_swarm import Processes, run_peer
 
 pytestmark = pytest.mark.realtime
@@ -47,9 +47,7 @@ def saved_state(processes: Processes, shape: str) -> State:
 
 
 def test_whoever_poses_as_a_rank_is_not_sent_the_secret(processes: Processes) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    job = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "WORLD_SIZE": "3"}
+    job = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(choose_port()), "WORLD_SIZE": "3"}
     processes.command = [sys.executable, "-P", SCRIPT.with_name("link_script.py")]
     homes = {"leader": "shared", "follower": "shared", "intruder": "elsewhere"}
     for rank, (name, home) in enumerate(homes.items()):

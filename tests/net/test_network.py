@@ -18,10 +18,10 @@ from peer.net.dht import read_known
 from peer.net.identity import Identity
 from peer.net.limits import RateLimits
 from peer.net.network import Endpoint, InternetNetwork
-from peer.net.ports import find_free_port
 from tests.net.discovery import local, record_of
 from tests.net.streams import HELLO, S, end_at_once
 from tests.support.messages import collect_messages
+from tests.support.ports import choose_port
 
 KEY = "12D3KooWFif5sUGT1UfvoSmQbZVf82WbfYunwJkBNGcxBN8AKLde"
 StartNetwork = Callable[..., Awaitable[InternetNetwork]]
@@ -64,7 +64,7 @@ async def test_the_announced_address_is_used(start: StartNetwork) -> None:
 
 
 async def test_announced_host_uses_the_local_port(start: StartNetwork) -> None:
-    port = find_free_port()
+    port = choose_port()
     messages = collect_messages()
     a = await start("a", announce="2001:db8::5", port=port)
     assert not any("--announce" in each for each in messages)
@@ -95,7 +95,7 @@ async def test_restarted_peer_replaces_a_port_that_is_now_in_use(start: StartNet
 
 
 async def test_port_in_use_is_reported(tmp_path: Path) -> None:
-    port = find_free_port()
+    port = choose_port()
     with socket.socket() as taken:
         taken.bind(("", port))
         taken.listen()
@@ -177,7 +177,7 @@ async def test_a_relay_is_found_by_a_peer_that_has_just_joined(start: StartNetwo
 
 
 async def test_the_port_is_bound_to_the_listening_address_only(start: StartNetwork) -> None:
-    port = find_free_port()
+    port = choose_port()
     network = await start("a", listen="127.0.0.2", port=port)
     assert location_of(network.addresses[0]) == f"127.0.0.2:{port}"
     socket.create_connection(("127.0.0.2", port)).close()

@@ -16,8 +16,8 @@ import torch
 from safetensors.torch import load_file
 
 from peer.lm.manifest import Manifest
-from peer.net.ports import find_free_port
 from tests.support.memory_swarm import CORPUS
+from tests.support.ports import choose_port
 from tests.support.process_swarm import DEADLINE_S, STEP_S, Processes, run_peer, tiny_config
 
 pytestmark = [pytest.mark.realtime, pytest.mark.xdist_group("key-and-server")]
@@ -43,7 +43,7 @@ class Community(Processes):
         run = replace(run, tokenizer="bytes", rounds=100_000, inner_steps=None, round_seconds=2.0)
         (folder / "draft.toml").write_text(replace(run, data=replace(run.data, sequence_length=64, batch=4)).to_toml())
         self.organize("new", folder / "run.toml", *options, "--run", folder / "draft.toml")
-        printed = self.organize("appoint", f"127.0.0.1:{find_free_port()}", "--run", folder / "run.toml")
+        printed = self.organize("appoint", f"127.0.0.1:{choose_port()}", "--run", folder / "run.toml")
         self.appointment = printed.split()[-1]
         self.start("server", "auxiliary", self.appointment, "--home", folder / "server", "--web", "--quota", "1TB")
         return self.organize("start", "--run", folder / "run.toml")

@@ -17,7 +17,6 @@ import torch
 from safetensors.torch import load_file
 
 from peer import __version__
-from peer.net.ports import find_free_port
 from peer.net.version import PROTOCOL
 from peer.replica.checkpoints import checkpoint_list
 from peer.replica.checkpoints.history import read_history
@@ -26,6 +25,7 @@ from peer.system.home import Home
 from tests.lm.fake_huggingface_hub import use_hub
 from tests.support import fork_server
 from tests.support.markdown import ROOT
+from tests.support.ports import choose_port
 from tests.support.process_swarm import DEADLINE_S, PEER, STEP_S, Processes, tiny_config
 from tests.support.shell import Step, steps
 
@@ -51,7 +51,7 @@ class Runbook(Processes):
         self.command = []
         self.words = {
             "--model gpt-125m --duration 7d": "--run rehearsal.toml",
-            "server.example.org": f"127.0.0.1:{find_free_port()}",
+            "server.example.org": f"127.0.0.1:{choose_port()}",
             "--finish-in 720": "--finish-in 10",
         }
         self.links: dict[str, str] = {}

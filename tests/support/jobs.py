@@ -1,12 +1,12 @@
 """Starts the ranks of a torch.distributed job with torchrun's environment variables, but without its supervision."""
 
 import os
-import socket
 import sys
 from dataclasses import dataclass
 from pathlib import Path
 
 from tests.support.fork_server import Process
+from tests.support.ports import choose_port
 from tests.support.process_swarm import Processes
 
 EXIT_DEADLINE_S = 240.0
@@ -35,8 +35,7 @@ class RunningJob:
 
 def start_job(processes: Processes, name: str, size: int, script: Path, *arguments: str | Path) -> RunningJob:
     """Run a script in `size` ranks, or as a plain process if `size` is 0."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(probe.getsockname()[1]), "TORCHELASTIC_RUN_ID": name}
+    common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(choose_port()), "TORCHELASTIC_RUN_ID": name}
     common |= {"WORLD_SIZE": str(size), "LOCAL_WORLD_SIZE": str(size), "GROUP_RANK": "0"}
     names = [f"{name}-{rank}" for rank in range(size or 1)]
     processes.command = [sys.executable, "-P", script]
