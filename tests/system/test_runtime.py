@@ -153,7 +153,7 @@ def test_torch_can_raise_an_error_in_a_thread_that_continues_under_another_c_sta
         VirtualProcess("ann").start_thread(work)
         await asyncio.sleep(0.5)
 
-    def run_below(depth: int, main: Coroutine[Any, Any, None]) -> object:
+    def run_below(depth: int, main: Coroutine[Any, Any, None]) -> Any:
         return sorted([0], key=lambda _: run_below(depth - 1, main)) if depth else runner.run(main)
 
     with VirtualRunner() as runner:
