@@ -21,7 +21,7 @@ SPECIAL: dict[str, Any] = {"bos_token": "<bos>", "eos_token": "<eos>"}
 UNUSABLE = "glm[^.]*(?<!_training)|(idefics[23]|llava_next|smolvlm)(_training)?"
 """Templates without an end-of-turn token, and those that accept only lists of parts as content."""
 
-MORE_LABELS = "qwen3_5_nothink|laguna|deepseekv4_1|diffusion_gemma"
+MORE_LABELS = "qwen3_5_nothink|laguna|deepseekv4_1|diffusion_gemma|minicpmv4_7|tinyllama"
 """Templates for which TRL does not label all that follows the generation prompt, such as unrequested reasoning."""
 
 
