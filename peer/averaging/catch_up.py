@@ -43,7 +43,8 @@ class Side(NamedTuple):
         """Return how much of the work that this side lacks of its partner's is explained by the delay of gossip.
 
         That excludes its own work, which it can only have lost. Work in transit stays diluted if its author leaves, so
-        a heavier side that holds little work has little in transit. Its partner then keeps at least half of its work.
+        a heavier side that holds little work has little in transit. If it is only behind, its partner then keeps at
+        least half of its work.
         """
         transit_s = TRANSIT_SWEEPS * max(self.mixing.sweep_s, partner.mixing.sweep_s)
         lost = max(0, partner.work.work_of(self.peer_id) - self.work.work_of(self.peer_id))
