@@ -87,7 +87,7 @@ class WorkCounter:
 
     def toward(self, other: WorkCounter, fraction: float) -> WorkCounter:
         """Return the counter with a fraction of the work that it lacks of another one, rounded up."""
-        keys = np.union1d(self._keys, other._keys)
+        keys = self._join_keys(other)
         missing = self._subtract_from(other).clip(min=0)
         left = np.floor((1 - fraction) * missing).astype(np.int64)
         return WorkCounter(keys, self._expand(keys, len(missing)) + missing - np.minimum(left, missing))
@@ -109,16 +109,13 @@ class WorkCounter:
             members: The ids of the known members, whose entries are always added.
             max_unknown: Limit on the number of other entries. If the partner's would exceed it, none of them is added.
         """
-        new = np.setdiff1d(rows._keys[rows._counts.any(axis=0)], self._keys)
-        if len(self._keys) + len(new) > max_unknown and len(new):
-            known = np.fromiter(map(_key_of, members), np.int64)
-            if len(np.setdiff1d(np.union1d(self._keys, new), known)) > max_unknown:
-                new = np.intersect1d(new, known)
-        keys = np.union1d(self._keys, new[: MAX_ENTRIES - len(self._keys)])
-        is_kept = np.isin(rows._keys, keys)
-        theirs = WorkCounter(rows._keys[is_kept], rows._counts[:, is_kept])._expand(keys, len(slices))
+        keys = self._keys
+        if not self._has_keys(rows._keys):
+            keys = self._admit_keys(rows, members, max_unknown)
+            is_kept = np.isin(rows._keys, keys)
+            rows = WorkCounter(rows._keys[is_kept], rows._counts[:, is_kept])
         counts = self._expand(keys, slice_count)
-        counts[list(slices)] = np.maximum(counts[list(slices)], theirs)
+        counts[list(slices)] = np.maximum(counts[list(slices)], rows._expand(keys, len(slices)))
         return WorkCounter(keys, counts)
 
     def prune(self, members: Iterable[str]) -> WorkCounter:
@@ -165,19 +162,37 @@ class WorkCounter:
         """Restore the result of `state_dict`."""
         return cls(np.array(state["keys"], np.int64), np.array(state["counts"], np.int64))
 
+    def _has_keys(self, keys: _Array) -> bool:
+        """Return whether this counter has exactly these keys. Partners usually do, so nothing needs to be sorted."""
+        return keys.tobytes() == self._keys.tobytes()
+
+    def _join_keys(self, other: WorkCounter) -> _Array:
+        return self._keys if self._has_keys(other._keys) else np.union1d(self._keys, other._keys)
+
+    def _admit_keys(self, rows: WorkCounter, members: Iterable[str], max_unknown: int) -> _Array:
+        """Return the keys of the result of `merge`."""
+        new = np.setdiff1d(rows._keys[rows._counts.any(axis=0)], self._keys)
+        if len(self._keys) + len(new) > max_unknown and len(new):
+            known = np.fromiter(map(_key_of, members), np.int64)
+            if len(np.setdiff1d(np.union1d(self._keys, new), known)) > max_unknown:
+                new = np.intersect1d(new, known)
+        return np.union1d(self._keys, new[: MAX_ENTRIES - len(self._keys)])
+
     def _expand(self, keys: _Array, rows: int) -> _Array:
         """Return a copy of the counts with `rows` slices, for a superset of the keys.
 
         If the counter has another number of slices, they cannot be matched. Each new slice then gets the minimum over
         the old ones, which is the work that has certainly reached the whole model.
         """
+        if self._counts.shape == (rows, len(keys)):
+            return self._counts.copy()
         counts = np.zeros((rows, len(keys)), np.int64)
         known = self._counts if rows == len(self._counts) else self._counts.min(axis=0)
         counts[:, keys.searchsorted(self._keys)] = known
         return counts
 
     def _subtract_from(self, other: WorkCounter) -> _Array:
-        keys = np.union1d(self._keys, other._keys)
+        keys = self._join_keys(other)
         rows = max(len(self._counts), len(other._counts))
         return other._expand(keys, rows) - self._expand(keys, rows)
 
