@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 from statistics import median_low
+from typing import NamedTuple
 
 from pydantic import TypeAdapter
 
@@ -30,6 +31,7 @@ from peer.net.version_skew import describe_skew, describe_swarm_version
 from peer.net.wire.peer_pb2 import Message
 from peer.progress.fingerprint import Projection
 from peer.progress.stage import Stage, Standing
+from peer.run.access import AccessList
 from peer.run.amendment import Amendment
 from peer.run.amendment_store import AmendmentStore
 from peer.run.definition import Run
@@ -109,6 +111,25 @@ REFRESHES_PER_ROLL_CALL = 8
 """In a large swarm, every this many refreshes look up all voters, so that those who have left can be forgotten."""
 
 
+class _Groups(NamedTuple):
+    """Live records and an access list, and the properties of `MemberList` that follow from them."""
+
+    records: tuple[Member, ...]
+    access: AccessList
+    admitted: list[Member]
+    live: list[Member]
+    trainers: list[Member]
+    auxiliaries: list[Member]
+
+    @classmethod
+    def of(cls, records: tuple[Member, ...], access: AccessList) -> _Groups:
+        admitted = [each for each in records if access.check(each.peer_id) is None]
+        live = [each for each in admitted if each.version.is_compatible]
+        trainers = [each for each in live if each.peer_id not in access.auxiliaries]
+        auxiliaries = [each for each in live if each.peer_id in access.auxiliaries]
+        return cls(records, access, admitted, live, trainers, auxiliaries)
+
+
 class MemberList:
     """Publishes this peer's record and maintains a random sample of the live members of its run.
 
@@ -152,6 +173,7 @@ class MemberList:
         self._has_ticket = lru_cache(MAX_TICKETS)(lambda peer_id, ticket: run.check_ticket(peer_id, ticket) is None)
         random = runtime.rng()
         self._sample = PeerSample("" if is_client else network.peer_id, random)
+        self._last_groups = _Groups.of((), AccessList())
         self._is_client = is_client
         self.quorum = Quorum(random.getrandbits(32))
         self._reached_s: float | None = None  # when the public node answered, if it did at the last refresh
@@ -171,19 +193,17 @@ class MemberList:
     @property
     def live(self) -> list[Member]:
         """The other live members that use a compatible version, or a random sample of them in a large swarm."""
-        return [member for member in self.admitted if member.version.is_compatible]
+        return list(self._groups.live)
 
     @property
     def trainers(self) -> list[Member]:
         """The members in `live` that are not auxiliary peers."""
-        auxiliaries = self.amendment.access.auxiliaries
-        return [member for member in self.live if member.peer_id not in auxiliaries]
+        return list(self._groups.trainers)
 
     @property
     def auxiliaries(self) -> list[Member]:
         """The other auxiliary peers that are live."""
-        ids = self.auxiliary_ids
-        return [each for each in self.admitted if each.peer_id in ids and each.version.is_compatible] if ids else []
+        return list(self._groups.auxiliaries)
 
     def is_auxiliary(self, peer_id: str) -> bool:
         """Return whether the organizer has appointed a peer as an auxiliary peer. Such a peer is not in the quorum."""
@@ -208,9 +228,17 @@ class MemberList:
     @property
     def admitted(self) -> list[Member]:
         """Like `live`, but with the members of all versions, which can still exchange amendments."""
+        return list(self._groups.admitted)
+
+    @property
+    def _groups(self) -> _Groups:
+        """The live members. Each offer reads them many times, so they are grouped anew only after a change."""
+        records = self._sample.live(self.now())
         access = self.amendment.access
-        live = self._sample.live(self.now())
-        return live if access.is_open else [member for member in live if access.check(member.peer_id) is None]
+        groups = self._last_groups
+        if groups.records is not records or groups.access is not access:
+            groups = self._last_groups = _Groups.of(records, access)
+        return groups
 
     @property
     def knows_all(self) -> bool:
@@ -220,12 +248,12 @@ class MemberList:
     @property
     def count(self) -> int:
         """The number of other live members that train. It is an estimate if only a sample of them is tracked."""
-        admitted = self.admitted
+        groups = self._groups
         size = self._size
-        live = sum(member.version.is_compatible for member in admitted)
-        compatible_share = live / len(admitted) if admitted else 1.0
+        live = len(groups.live)
+        compatible_share = live / len(groups.admitted) if groups.admitted else 1.0
         count = live if size.is_counted else max(live, round(compatible_share * (size.size - 1)))
-        return count - len(self.auxiliaries)
+        return count - len(groups.auxiliaries)
 
     @property
     def record_age_s(self) -> float:

@@ -14,7 +14,9 @@ Each peer maintains a random sample of the live peers. It obtains their signed r
 The caller verifies the signatures of records.
 """
 
+import math
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from peer.net.dht_keys import RandomSampler
 from peer.net.records.liveness import LIFE_S
@@ -33,6 +35,15 @@ MAX_PER_PARTNER = 16
 CAPACITY = 512
 
 
+class _LiveRecords(NamedTuple):
+    """Those of the listed records that are live throughout a period."""
+
+    listed: list[Member]
+    records: tuple[Member, ...]
+    since_s: float
+    until_s: float
+
+
 class PeerSample:
     """The latest known record of each sampled peer.
 
@@ -48,6 +59,7 @@ class PeerSample:
         self._random = random
         self._known: dict[str, tuple[Member, str]] = {}
         self._listed: list[Member] = []  # the records that are not tombstones, sorted by peer id
+        self._live = _LiveRecords(self._listed, (), 0.0, 0.0)
 
     def add(self, records: Iterable[Member], now_s: float, partner: str = "") -> None:
         """Add the records that are new and have not expired.
@@ -69,9 +81,15 @@ class PeerSample:
         self._known = sample
         self._listed = [record for _, (record, _) in sorted(sample.items()) if record.addresses]
 
-    def live(self, now_s: float) -> list[Member]:
-        """Return the records of live peers, sorted by peer id."""
-        return [record for record in self._listed if record.expires_s > now_s]
+    def live(self, now_s: float) -> tuple[Member, ...]:
+        """Return the records of live peers, sorted by peer id. It is the same object until one is added or expires."""
+        listed = self._listed
+        live = self._live
+        if live.listed is not listed or not live.since_s <= now_s < live.until_s:
+            records = tuple(record for record in listed if record.expires_s > now_s)
+            until_s = min((record.expires_s for record in records), default=math.inf)
+            live = self._live = _LiveRecords(listed, records, now_s, until_s)
+        return live.records
 
     def records(self, now_s: float) -> list[Member]:
         """Return the unexpired records, including the tombstones of peers that have left."""

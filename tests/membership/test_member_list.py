@@ -13,6 +13,8 @@ from peer.membership.member_list import MemberList, PeerList
 from peer.net.memory_network import MemoryHub, MemoryNetwork
 from peer.net.records.liveness import LIFE_S, SHORTEST_INTERVAL_S
 from peer.net.records.member import Claims, Member
+from peer.run.access import AccessList
+from peer.run.amendment import Amendment
 from peer.system import runtime
 from tests.statesync.fake_donor import refuse_calls, start_client
 from tests.support.memory_swarm import MemorySwarm, tiny_run
@@ -56,6 +58,29 @@ async def test_claims_are_published_with_the_record_without_extra_publications()
     # Without other peers it reads records at every tick, but publishes only once per interval.
     assert network.published == len(published) <= 100 / SHORTEST_INTERVAL_S + 1 < network.read / 3
     assert hub.records[RUN.run_id, "ann"].claims == published[-1]
+
+
+async def test_the_live_members_follow_expiries_and_amendments_between_two_reads_of_the_records() -> None:
+    hub = MemoryHub()
+    for name, life_s in {"ben": 10, "cal": 20, "dan": 30}.items():
+        record = replace(BEN, peer_id=name, expires_s=hub.now() + life_s, ticket=RUN.ticket(name))
+        hub.records[RUN.run_id, name] = record
+    members = MemberList(MemoryNetwork(hub, "ann"), RUN)
+
+    def groups() -> list[list[str]]:
+        return [[each.peer_id for each in group] for group in (members.live, members.trainers, members.auxiliaries)]
+
+    assert groups() == [[], [], []]
+    await members.refresh()
+    members.live.clear()  # A caller may change its list.
+    assert groups() == [["ben", "cal", "dan"], ["ben", "cal", "dan"], []]
+    await asyncio.sleep(10)
+    assert groups() == [["cal", "dan"], ["cal", "dan"], []]
+    access = AccessList(auxiliaries={"dan": "dan:1"})
+    members.amendments.current = Amendment(1, access)
+    assert groups() == [["cal", "dan"], ["cal"], ["dan"]]
+    members.amendments.current = Amendment(2, replace(access, blocked=frozenset({"dan"})))
+    assert groups() == [["cal"], ["cal"], []]
 
 
 async def test_file_lists_live_peers_in_local_clock_time(tmp_path: Path) -> None:

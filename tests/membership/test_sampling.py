@@ -140,13 +140,13 @@ def test_dead_peers_expire_and_new_peers_are_discovered_within_a_minute() -> Non
 def test_only_live_records_of_others_are_added(record: Member, is_added: bool) -> None:
     sample = PeerSample("me", Random(0))
     sample.add([record], NOW_S, "anna")
-    assert sample.live(NOW_S) == ([record] if is_added else [])
+    assert sample.live(NOW_S) == ((record,) if is_added else ())
 
 
 def test_departed_peer_is_not_live_and_its_last_record_is_forwarded() -> None:
     sample, left = PeerSample("me", Random(0)), make_record("ben", NOW_S + 20, addresses=())
     sample.add([make_record("ben", NOW_S + 19), left], NOW_S)
-    assert sample.live(NOW_S) == [] and sample.select(NOW_S) == [left]
+    assert sample.live(NOW_S) == () and sample.select(NOW_S) == [left]
 
 
 def test_newest_record_of_a_peer_wins() -> None:
@@ -154,7 +154,7 @@ def test_newest_record_of_a_peer_wins() -> None:
     for records in ([old, new], [new, old]):
         sample = PeerSample("me", Random(0))
         sample.add(records, NOW_S, "anna")
-        assert sample.live(NOW_S) == [new] and not sample.live(NOW_S + 20)
+        assert sample.live(NOW_S) == (new,) and not sample.live(NOW_S + 20)
 
 
 # ---------------------------------------------------------------- dishonest peers

@@ -1,6 +1,7 @@
 """A member of a run, as described by its signed record."""
 
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 
 from peer.net.records.summary import StateSummary
 from peer.net.version import Version
@@ -69,7 +70,7 @@ class Member:
         """Whether the record contains a directly reachable address."""
         return any("/" not in address for address in self.addresses)
 
-    @property
+    @cached_property
     def summary(self) -> StateSummary:
         """The training state that the peer reports."""
         state = self.claims.state
