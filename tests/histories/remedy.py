@@ -7,7 +7,6 @@ that `peer run show` prints.
 import asyncio
 from dataclasses import replace
 from itertools import takewhile
-from typing import TYPE_CHECKING
 
 from peer.errors import Unreachable
 from peer.membership.member_list import MemberList
@@ -25,9 +24,7 @@ from peer.run import organizer
 from peer.run.amendment_store import AmendmentStore
 from peer.statesync.rollback import pin_checkpoint
 from tests.histories.faults import sign
-
-if TYPE_CHECKING:
-    from tests.histories.world import World
+lazy from tests.histories.world import World, WorldNetwork  # It imports this module.
 
 
 async def undo_intrusion(world: World) -> None:
@@ -35,7 +32,7 @@ async def undo_intrusion(world: World) -> None:
     home = world.machines[0].home
     liars = [each.peer_id for each in world.intruders]
     sign(world, lambda draft: replace(draft, access=organizer.with_blocked(draft.access, liars, True)))
-    network = MemoryNetwork(world.hub, "laptop")
+    network = WorldNetwork(world, "laptop")
     await network.start(lambda _: asyncio.sleep(0))
     try:
         members = _open_members(world, network)

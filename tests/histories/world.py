@@ -95,7 +95,7 @@ class World:
     async def export(self, machine: Machine) -> None:
         """Download the exact model of a machine's peer, if it can be found."""
         donor = machine.process
-        network = MemoryNetwork(self.hub, f"exporter-{next(self._exports)}")
+        network = WorldNetwork(self, f"exporter-{next(self._exports)}")
         members = [each for each in await network.members(self.run.run_id) if each.peer_id == machine.peer_id]
         if donor is None or not members or not members[0].addresses:
             return
@@ -123,7 +123,7 @@ class World:
 
         began_s = self.history.now_s
         held = copy_models()
-        network = MemoryNetwork(self.hub, f"exporter-{next(self._exports)}")
+        network = WorldNetwork(self, f"exporter-{next(self._exports)}")
         members = MemberList(network, self.run, is_client=True)
         layout = BlockLayout.of(state_of(self.plan.task.build_model(0), self.plan.share_frozen), is_exact=True)
         await network.start(lambda _: asyncio.sleep(0))
@@ -511,13 +511,29 @@ class Process(_SkewedProcess):
         return self.history.plan.task.progress(self.copy_model())
 
 
-class FaultyNetwork(MemoryNetwork):
+class WorldNetwork(MemoryNetwork):
+    """The network of a peer or of a command, neither of which gets through to a peer that cannot be dialed."""
+
+    def __init__(self, world: World, peer_id: str) -> None:
+        super().__init__(world.hub, peer_id)
+        self._world = world
+
+    async def dial(self, address: str, timeout_s: float) -> Stream:
+        if self._is_unanswered(address.rpartition(":")[0]):
+            await asyncio.sleep(timeout_s)
+            raise Unreachable(f"{address} does not answer")
+        return await super().dial(address, timeout_s)
+
+    def _is_unanswered(self, callee: str) -> bool:
+        return callee in self._world.undialable
+
+
+class FaultyNetwork(WorldNetwork):
     """The network of a process, whose calls can fail."""
 
     def __init__(self, process: Process) -> None:
-        super().__init__(process.machine.world.hub, process.machine.peer_id)
+        super().__init__(process.machine.world, process.machine.peer_id)
         self._process = process
-        self._world = process.machine.world
 
     async def start(self, serve: Serve) -> None:
         if self._process.is_alive:
@@ -533,11 +549,10 @@ class FaultyNetwork(MemoryNetwork):
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
         self._process.raise_if_faulty("dial")
-        callee = address.rpartition(":")[0]
-        if callee in self._world.undialable or {callee, self.peer_id} & self._world.without_streams:
-            await asyncio.sleep(timeout_s)
-            raise Unreachable(f"{address} does not answer")
         return await super().dial(address, timeout_s)
+
+    def _is_unanswered(self, callee: str) -> bool:
+        return super()._is_unanswered(callee) or bool({callee, self.peer_id} & self._world.without_streams)
 
     async def ping_public_node(self) -> bool:
         return self.peer_id not in self._world.without_dht and await super().ping_public_node()
