@@ -23,6 +23,7 @@ from peer.system.signals import (
     interrupt_main_thread,
     repeating_lost_interrupts,
 )
+lazy from peer.system.files import FULL
 
 from .help import CONTEXT, WIDTH
 
@@ -123,6 +124,9 @@ def main(arguments: list[str] | None = None) -> None:
             _fail(f"{problem}; for this command, run: {installer_command(role)}", USER_ERROR)
         if "No usable temporary directory" in str(error):
             _fail("no writable temporary folder; free some space, or set TMPDIR to another folder", USER_ERROR)
+        if isinstance(error, OSError) and error.errno in FULL:
+            where = f" for '{error.filename}'" if error.filename else ""
+            _fail(f"the disk is full; free some space{where}, or write the output elsewhere", USER_ERROR)
         traceback.print_exc()
         _end(INTERNAL_ERROR)
 

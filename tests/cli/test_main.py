@@ -1,6 +1,7 @@
 """cli/main.py, join.py and bootstrap.py: imports, usage errors, exit status, daemon output, the bootstrap node."""
 
 import asyncio
+import errno
 import io
 import json
 import math
@@ -183,10 +184,12 @@ def test_peer_without_a_command_prints_help_and_fails(capsys: pytest.CaptureFixt
     [
         (ConfigError("give another one"), 1, "peer: give another one\n"),
         (Unreachable("no answer"), 75, "peer: no answer\n"),
+        (OSError(errno.ENOSPC, "No space left on device"), 1, "peer: the disk is full"),
+        (OSError(errno.EBADF, "Bad file descriptor"), 70, "Traceback (most recent call last):\n"),
         (ZeroDivisionError(), 70, "Traceback (most recent call last):\n"),
         (KeyboardInterrupt(), 130, ""),
     ],
-    ids=["configuration", "unreachable", "fault", "interrupt"],
+    ids=["configuration", "unreachable", "full disk", "other system error", "fault", "interrupt"],
 )
 def test_exit_status_depends_on_the_error_type(
     error: BaseException, status: int, message: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
