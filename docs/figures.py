@@ -6,6 +6,7 @@ A page marks each of them with a function of this module and the names of its re
     <!-- end -->
 
 The text in between is replaced by the function's output. Except in the main README, a table links to its results.
+Comparisons of one grid that were recorded in parts are joined with a plus sign, as in `speedups(first + second)`.
 `commands()` takes no names, and lists the version and the command of every result.
 """
 
@@ -16,6 +17,7 @@ import re
 import textwrap
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from functools import reduce
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -31,7 +33,7 @@ PAGES = ("README.md", "docs/*.md", COMMANDS_PAGE)
 RESULTS = Path("benchmarks", "results")
 PICTURES = Path("docs", "pictures")
 BLOCK = re.compile(
-    r"(?ms)^(?P<marker><!-- figure: (?P<figure>\w+)\((?P<names>[\w, ]*)\) -->)$(?P<text>.*?)^<!-- end -->$"
+    r"(?ms)^(?P<marker><!-- figure: (?P<figure>\w+)\((?P<names>[\w,+ ]*)\) -->)$(?P<text>.*?)^<!-- end -->$"
 )
 
 Result = Mapping[str, Any]
@@ -534,7 +536,28 @@ def pages(root: Path = ROOT) -> list[Path]:
 
 def result_files(block: re.Match[str], root: Path = ROOT) -> list[Path]:
     """Return the paths of a block's results."""
-    return [root / RESULTS / f"{name.strip()}.json" for name in block["names"].split(",") if name]
+    return _paths(block["names"], root)
+
+
+def read_result(names: str, root: Path = ROOT) -> Result:
+    """Return one argument of a figure, which is a result or the sum of several comparisons."""
+    return reduce(join_comparisons, (json.loads(path.read_text())["result"] for path in _paths(names, root)))
+
+
+def join_comparisons(first: Result, second: Result) -> Result:
+    """Return the runs of both. A run that is in both has the losses of all its seeds, and the later one of each."""
+    runs = {row["label"]: row for row in first["runs"]}
+    for row in second["runs"]:
+        parts = [runs.get(row["label"], row), row]
+        by_seed = {seed: loss for each in parts for seed, loss in zip(each["seeds"], each["losses"], strict=True)}
+        seeds = sorted(by_seed)
+        losses = [by_seed[seed] for seed in seeds]
+        runs[row["label"]] = row | {"seeds": seeds, "losses": losses, "heldout_average": fmean(losses)}
+    return {"runs": list(runs.values())}
+
+
+def _paths(names: str, root: Path) -> list[Path]:
+    return [root / RESULTS / f"{name}.json" for name in re.findall(r"\w+", names)]
 
 
 def generate_page(page: Path, root: Path) -> dict[Path, str]:
@@ -546,7 +569,7 @@ def generate_page(page: Path, root: Path) -> dict[Path, str]:
             return paragraphs(block["marker"], list_commands(root, page), "<!-- end -->")
         function = FIGURES[block["figure"]]
         paths = result_files(block, root)
-        figure = function(*(json.loads(path.read_text())["result"] for path in paths))
+        figure = function(*(read_result(names, root) for names in block["names"].split(",")))
         if isinstance(figure, Chart):
             picture = root / PICTURES / f"{block['figure']}.svg"
             files[picture] = figure.svg

@@ -100,6 +100,17 @@ def test_a_swarm_is_compared_with_the_time_that_one_machine_needs() -> None:
     assert figures.settings(comparison, tried).splitlines()[2:] == ["| 8 | 2.0, 16.0 |"]
 
 
+def test_parts_of_a_comparison_are_joined_by_run_and_seed() -> None:
+    def comparison(*runs: tuple[str, list[int], list[float]]) -> figures.Result:
+        return {"runs": [{"label": label, "seeds": seeds, "losses": losses} for label, seeds, losses in runs]}
+
+    first = comparison(("kept", [0], [1.0]), ("both", [0, 2], [2.0, 9.0]))
+    second = comparison(("both", [1, 2], [3.0, 7.0]), ("new", [0], [5.0]))
+    joined = {row["label"]: row for row in figures.join_comparisons(first, second)["runs"]}
+    assert {label: row["losses"] for label, row in joined.items()} == {"kept": [1], "both": [2, 3, 7], "new": [5]}
+    assert joined["both"]["heldout_average"] == 4
+
+
 def test_curves_share_their_axes_and_show_an_interruption() -> None:
     runs = {"ann": [[(0, 9.0), (10, 3.0)], [(30, 2.5), (40, 2.0)]], "ben": [[(20, 2.5), (40, 2.0)]]}
     chart = ElementTree.fromstring(loss_curves("Title", "Subtitle", {"": runs}, {}, 1.5))
