@@ -186,7 +186,7 @@ def speedups(comparison: Result, forecast: Callable[[Row], float | None] = _curr
         "Streaming DiLoCo": ("Streaming DiLoCo", ".1f"),
         "limit": ("max_speedup", ".1f"),
     }
-    rows: list[dict[str, Any]] = [row | {"forecast": forecast(row)} for row in _swarm_rows(comparison)]
+    rows: list[dict[str, Any]] = [row | {"forecast": forecast(row)} for row in swarm_rows(comparison)]
     return markdown(
         columns, [row | {"error": row["peerloom"] and row["forecast"] / row["peerloom"] - 1} for row in rows]
     )
@@ -194,7 +194,7 @@ def speedups(comparison: Result, forecast: Callable[[Row], float | None] = _curr
 
 def speedup_chart(comparison: Result) -> Chart:
     """Return the rows of `speedups` as bars."""
-    rows = _swarm_rows(comparison)
+    rows = swarm_rows(comparison)
     swarms = [
         Speedups(textwrap.fill(row["swarm"], 18), row["peerloom"], row.get("Streaming DiLoCo"), row["max_speedup"])
         for row in rows
@@ -215,7 +215,7 @@ def settings(reference: Result, comparison: Result) -> str:
     return markdown(columns, [{"swarm": swarm, "speedups": each} for swarm, each in swarms.items()])
 
 
-def _swarm_rows(comparison: Result) -> list[dict[str, Any]]:
+def swarm_rows(comparison: Result) -> list[dict[str, Any]]:
     """Return peerloom's runs, with each method's speed-up under its name. Runs are labeled "SWARM, METHOD"."""
     swarms: dict[str, dict[str, Any]] = defaultdict(dict)
     for row in _runs_with_speedups(comparison, _baselines(comparison)):

@@ -1,14 +1,13 @@
 """The forecast, and the plan that an organizer gets before a run starts."""
 
-import json
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 
+from docs import figures
 from peer.cli.run import command
 from peer.errors import ConfigError
 from peer.lm import planning
@@ -126,12 +125,14 @@ def test_a_server_has_traffic_only_while_its_members_train() -> None:
     assert size(round((1 + 4) * auxiliary.received_bits_per_s / 8 * 4 * 3600)) in str(auxiliary)
 
 
-@pytest.mark.parametrize("name", ["speedup", "grids/nodes"])
-def test_the_forecast_is_within_a_fifth_of_the_recorded_swarms(name: str) -> None:
-    folder = Path(__file__).parents[2] / "benchmarks"
-    recorded = json.loads((folder / "results" / f"{Path(name).name}.json").read_text())["result"]["runs"]
-    experiments = {each.label: each for each in Grid.load(folder / f"{name}.toml").experiments}
-    swarms = [row for row in recorded if row["algorithm"] == "peerloom"]
+@pytest.mark.parametrize(
+    ("grid", "result"), [("speedup", "speedup + speedup_more + speedup_second"), ("grids/nodes", "nodes")]
+)
+def test_the_forecast_is_within_a_fifth_of_the_recorded_swarms(grid: str, result: str) -> None:
+    recorded = figures.read_result(result)
+    experiments = {each.label: each for each in Grid.load(figures.ROOT / "benchmarks" / f"{grid}.toml").experiments}
+    rows = figures.swarm_rows(recorded) if grid == "speedup" else recorded["runs"]
+    swarms = [row for row in rows if row["algorithm"] == "peerloom"]
     forecasts = [runner.forecast(experiments[row["label"]], row["seconds_simulated"]) for row in swarms]
     errors = {row["label"]: each / row["speedup"] - 1 for row, each in zip(swarms, forecasts, strict=True)}
     assert errors and max(map(abs, errors.values())) <= 0.2
