@@ -126,7 +126,7 @@ def main(arguments: list[str] | None = None) -> None:
             _fail("no writable temporary folder; free some space, or set TMPDIR to another folder", USER_ERROR)
         if isinstance(error, OSError) and error.errno in FULL:
             where = f" for '{error.filename}'" if error.filename else ""
-            _fail(f"the disk is full; free some space{where}, or write the output elsewhere", USER_ERROR)
+            _fail(f"the disk is full; free some space{where}, or write the output elsewhere", TEMPORARY_ERROR)
         traceback.print_exc()
         _end(INTERNAL_ERROR)
 

@@ -184,7 +184,7 @@ def test_peer_without_a_command_prints_help_and_fails(capsys: pytest.CaptureFixt
     [
         (ConfigError("give another one"), 1, "peer: give another one\n"),
         (Unreachable("no answer"), 75, "peer: no answer\n"),
-        (OSError(errno.ENOSPC, "No space left on device"), 1, "peer: the disk is full"),
+        (OSError(errno.ENOSPC, "No space left on device"), 75, "peer: the disk is full"),  # A service restarts.
         (OSError(errno.EBADF, "Bad file descriptor"), 70, "Traceback (most recent call last):\n"),
         (ZeroDivisionError(), 70, "Traceback (most recent call last):\n"),
         (KeyboardInterrupt(), 130, ""),
