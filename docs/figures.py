@@ -169,13 +169,14 @@ def projection(comparison: Result) -> str:
 
 
 def _current_forecast(row: Row) -> float | None:
-    """Return what today's formula forecasts for a recorded run of speedup.toml."""
-    experiments = {each.label: each for each in Grid.load(ROOT / "benchmarks" / "speedup.toml").experiments}
+    """Return what today's formula forecasts for a recorded run of speedup.toml or wide.toml."""
+    grids = [Grid.load(ROOT / "benchmarks" / name) for name in ("speedup.toml", "grids/wide.toml")]
+    experiments = {each.label: each for grid in grids for each in grid.experiments}
     return runner.forecast(experiments[row["label"]], row["seconds_simulated"])
 
 
 def speedups(comparison: Result, forecast: Callable[[Row], float | None] = _current_forecast) -> str:
-    """Return one row for each swarm of speedup.toml."""
+    """Return one row for each swarm of speedup.toml or wide.toml."""
     columns = {
         "swarm": ("swarm", ""),
         "sweeps": ("sweeps", ",.0f"),

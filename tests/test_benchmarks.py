@@ -51,7 +51,8 @@ def test_two_variants_run_in_alternating_order() -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["speedup", "grids/home_swarm", "grids/nodes", "grids/projection", "grids/published", "grids/rival"]
+    "name",
+    ["speedup", "grids/home_swarm", "grids/nodes", "grids/projection", "grids/published", "grids/rival", "grids/wide"],
 )
 def test_the_simulator_accepts_the_experiments(name: str) -> None:
     grid = Grid.load(ROOT / "benchmarks" / f"{name}.toml")
@@ -61,8 +62,9 @@ def test_the_simulator_accepts_the_experiments(name: str) -> None:
         assert experiment.run.data.corpus == ("moby-dick",)  # needs no download
 
 
-def test_every_swarm_of_peerloom_has_the_settings_that_were_tuned_for_one_machine() -> None:
-    grid = Grid.load(ROOT / "benchmarks" / "speedup.toml")
+@pytest.mark.parametrize("name", ["speedup", "grids/wide"])
+def test_every_swarm_of_peerloom_has_the_settings_that_were_tuned_for_one_machine(name: str) -> None:
+    grid = Grid.load(ROOT / "benchmarks" / f"{name}.toml")
     alone, *_ = grid.chosen([grid.reference])
     swarms = [each.run for each in grid.experiments if each.algorithm == "peerloom"]
     assert {(each.inner, each.data, each.outer) for each in swarms} == {

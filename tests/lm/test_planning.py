@@ -126,12 +126,13 @@ def test_a_server_has_traffic_only_while_its_members_train() -> None:
 
 
 @pytest.mark.parametrize(
-    ("grid", "result"), [("speedup", "speedup + speedup_more + speedup_second"), ("grids/nodes", "nodes")]
+    ("grid", "result"),
+    [("speedup", "speedup + speedup_more + speedup_second"), ("grids/wide", "wide"), ("grids/nodes", "nodes")],
 )
 def test_the_forecast_is_within_a_fifth_of_the_recorded_swarms(grid: str, result: str) -> None:
     recorded = figures.read_result(result)
     experiments = {each.label: each for each in Grid.load(figures.ROOT / "benchmarks" / f"{grid}.toml").experiments}
-    rows = figures.swarm_rows(recorded) if grid == "speedup" else recorded["runs"]
+    rows = recorded["runs"] if grid == "grids/nodes" else figures.swarm_rows(recorded)
     swarms = [row for row in rows if row["algorithm"] == "peerloom"]
     forecasts = [runner.forecast(experiments[row["label"]], row["seconds_simulated"]) for row in swarms]
     errors = {row["label"]: each / row["speedup"] - 1 for row, each in zip(swarms, forecasts, strict=True)}
