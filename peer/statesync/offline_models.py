@@ -76,9 +76,10 @@ class OfflineModelAlarm:
             # Look the records up again if there are none, because the first lookup after a suspend may fail. Also do so
             # before raising the alarm, because old records make members that are online look offline.
             if not self._records or checks % CHECKS_PER_LOOKUP == 0 or (not self._is_on and self.warning):
-                await self.refresh()
-            else:
-                self._update()
+                self._records = await self._members.find_last_records()
+                if self.warning:  # These records lag by minutes, and nothing else renews the list during a download.
+                    await self._members.refresh()
+            self._update()
             await asyncio.sleep(CHECK_S)
 
     def _find_online(self) -> dict[str, Member]:

@@ -12,6 +12,8 @@ import torch
 from torch import nn
 
 import peer
+from peer.net.memory_network import MemoryNetwork
+from peer.net.records.member import Member
 from peer.run.definition import ExchangeConfig, OuterConfig
 from peer.system import runtime
 from tests.node.auxiliary_swarm import SERVERS, AuxiliarySwarm
@@ -33,6 +35,8 @@ RUN = peer.Run(
 class Volunteers(AuxiliarySwarm):
     """Members whose loss falls slowly from 4 to 3 as their weights go from 0 to 1."""
 
+    size = 256
+
     def arrive(self, *names: str, up_bits_per_s: float = 1e9) -> None:
         for name in names:
             self._start(name, partial(self._train, name), up_bits_per_s, {})
@@ -44,7 +48,7 @@ class Volunteers(AuxiliarySwarm):
         return self.node(name).replica.status.round
 
     def _train(self, name: str, swarm: peer.Swarm, frozen: bool = False) -> None:
-        weights = nn.Parameter(torch.zeros(256))
+        weights = nn.Parameter(torch.zeros(self.size))
         inner = torch.optim.SGD([weights], lr=0.005)
         model = nn.ParameterDict({"w": weights})
         optimizer = peer.Optimizer(swarm, model, inner, eval_fn=lambda: 3 + (weights - 1).square().mean())
@@ -126,6 +130,31 @@ async def test_a_peer_is_told_of_a_further_model_that_is_offline_and_stops_for_i
         assert abs(swarm.round("ben") - swarm.round("ann")) <= 1 and swarm.round("ann") > 13
         assert "syncing" in [each["phase"] for each in ben.events("activity")]
         assert not ben.alarms("further-model-offline")[-1]["on"] and not swarm.events("ann", "alarm")
+
+
+@pytest.mark.slow
+async def test_a_long_download_does_not_make_its_donor_look_offline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def last_records(network: MemoryNetwork, run_id: str) -> list[Member]:
+        """Return records that are as old as those of a real bootstrap node may be."""
+        return [replace(each, expires_s=each.expires_s - 100) for each in await current_records(network, run_id)]
+
+    current_records = MemoryNetwork.last_records
+    monkeypatch.setattr(MemoryNetwork, "last_records", last_records)
+    async with volunteers(tmp_path) as swarm:
+        swarm.size = 50_000
+        swarm.arrive("ann", "ben")
+        await swarm.train(1, "ben")
+        await swarm.leave("ben")
+        await swarm.train(12, "ann")
+        swarm.connect("ann", 1e4)
+        began_s = runtime.monotonic()
+        decisions = len(swarm.events("ben", "state-decision"))
+        swarm.arrive("ben")
+        await swarm.until(lambda: swarm.events("ben", "state-decision")[decisions:])
+        assert runtime.monotonic() - began_s > 60
+        assert not swarm.peers["ben"].alarms("further-model-offline")
 
 
 @pytest.mark.slow
