@@ -50,6 +50,9 @@ peer fails.
 RECENT_EXCHANGES = 64
 """Number of exchanges over which that fraction and `AuxiliaryShare.diverted` are measured."""
 
+AWAY = ("unreachable", "starting", "stopping")
+"""Reasons for a prompt refusal which show that an auxiliary peer is down, rather than overloaded."""
+
 TIMED_EXCHANGES = 8
 """Number of recent exchanges with neighbors with whose duration those with an auxiliary peer are compared."""
 
@@ -163,6 +166,7 @@ class AuxiliaryShare:
         self._excess_bytes = 0.0  # what the auxiliary peers have recently received beyond their share
         self._neighbor_s: deque[float] = deque(maxlen=TIMED_EXCHANGES)
         self._windows: dict[str, SliceWindow] = {}  # of the auxiliary peers that have served this peer
+        self._serving: set[str] = set()  # those that have done so since they were last away
 
     def is_due(self, pacer: Pacer) -> bool:
         """Return whether the auxiliary peers have received no more than their share of the recent upload."""
@@ -177,6 +181,9 @@ class AuxiliaryShare:
     def keep_only(self, auxiliaries: set[str], has_neighbors: bool) -> None:
         """Forget the auxiliary peers that have left. Without working neighbors, even a slow one is used in full."""
         self._windows = {name: each for name, each in self._windows.items() if has_neighbors and name in auxiliaries}
+        self._serving &= self._windows.keys()
+        if not self._serving:
+            self.diverted = 0.0
 
     def record(self, exchange: Exchange, pacer: Pacer, shares_bandwidth: bool) -> None:
         """Record an exchange that has ended, on the connection that leads to the auxiliary peers or on another."""
@@ -191,7 +198,7 @@ class AuxiliaryShare:
         self._neighbor_s.append(runtime.monotonic() - exchange.began_s)
         if shares_bandwidth:
             self._record_upload(exchange.bytes[0], is_auxiliary=False)
-            if exchange.role == "initiator" and self._windows:
+            if exchange.role == "initiator" and self._serving:
                 self._record_offer(is_diverted=self._share == LIMITED_SHARE)
 
     def _record_auxiliary(self, exchange: Exchange, pacer: Pacer) -> None:
@@ -210,7 +217,10 @@ class AuxiliaryShare:
             # An auxiliary peer learns the round from the offers, so a pause lasts no longer than that.
             window.record(len(exchange.slices), seconds, target_s, now_s, self._replica.status.round_s)
         if exchange.applied:
+            self._serving.add(exchange.partner)
             self._record_offer(is_diverted=False)
+        elif not is_late and exchange.refusal().reason in AWAY:
+            self._serving.discard(exchange.partner)
 
     def _target_s(self, pacer: Pacer, pull: float) -> float:
         """Return for how long an exchange may hold its slices before a neighbor would make better use of them.

@@ -349,6 +349,24 @@ def test_one_that_is_short_of_upload_slows_nobody_down_and_says_so(tmp_path: Pat
     play(tmp_path / "with", with_server, **options)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("outage_s", [50, 90])  # Its record lasts for a minute.
+def test_one_that_has_been_away_does_not_call_itself_overloaded(tmp_path: Path, outage_s: float) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        members = swarm.start_members(2)
+        swarm.start_server()
+        await asyncio.sleep(40)
+        swarm.hub.partition([SERVER])
+        await asyncio.sleep(outage_s)
+        swarm.hub.partition()
+        since_s = runtime.monotonic()
+        await asyncio.sleep(60)
+        assert all(swarm.exchanges(name, SERVER, since_s) for name in members)
+        assert not swarm.peers[SERVER].alarms("overloaded")
+
+    play(tmp_path, scenario, run=replace(RUN, exchange=ExchangeConfig(per_round=200)), sweep_s=2.0)
+
+
 def test_an_offer_that_waits_in_its_queue_leaves_the_other_slices_to_the_neighbors(tmp_path: Path) -> None:
     async def scenario(swarm: AuxiliarySwarm) -> None:
         swarm.shape = (64, 128)  # four slices
