@@ -12,6 +12,7 @@ from click.core import ParameterSource
 from peer.errors import ConfigError
 from peer.system.progress import loading_torch
 from peer.system.signals import Interrupts
+from peer.system.units import counted
 
 from .compare import Bar
 from .compare import command as compare
@@ -181,7 +182,9 @@ def _simulate(device: str, out: Path | None, json: bool, **flags: Any) -> None:
     length = f"{run.tokens:,} tokens" if run.tokens else f"{run.rounds} rounds"
     of_rounds = "" if run.tokens else f"/{run.rounds}"
     total = run.tokens or run.rounds
-    click.echo(f"{experiment.peers} peers, {experiment.algorithm}, {length}; saving to '{out}'", err=True)
+    auxiliaries = len(experiment.load_links().auxiliaries)
+    servers = f" and {counted(auxiliaries, 'auxiliary peer')}" if auxiliaries else ""
+    click.echo(f"{experiment.peers} peers{servers}, {experiment.algorithm}, {length}; saving to '{out}'", err=True)
     with simulation, Interrupts(_interrupted) as interrupts, Bar(Console(stderr=True), total) as bar:
         result = simulation.run(
             save=lambda result: results.write(out / results.FILE, result),

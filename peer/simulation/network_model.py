@@ -102,6 +102,8 @@ class Links:
             file = toml.validate(_LinksFile, toml.parse(text) if isinstance(source, Path) else source)
         except ConfigError as error:
             raise ConfigError(f"links '{source}': {error}") from error
+        if any(each.auxiliary and (each.speed, each.gpus) != (1, 1) for each in file.peers):
+            raise ConfigError(f"links '{source}': an auxiliary peer does not train; remove its speed and gpus")
         trainers = [each for each in file.peers if not each.auxiliary] or [_PeerGroup()]
         entries = chain.from_iterable(repeat(each.link(file.step_s), each.count) for each in trainers)
         auxiliaries = [each.link(file.step_s) for each in file.peers if each.auxiliary for _ in range(each.count)]

@@ -121,6 +121,7 @@ def test_groups_are_repeated_or_truncated(peers: int, found: str, tmp_path: Path
     [
         ("[[peers]]\n[[peers]]\nupmbit = 1", "unknown key 'peers.1.upmbit'; did you mean 'up_mbit'?"),
         ("[[peers]]\nup_mbit = 0", "peers.0.up_mbit is 0; the value must be greater than or equal to 0.001"),
+        ("[[peers]]\nauxiliary = true\ngpus = 4", "an auxiliary peer does not train"),
         ("peers = []", "peers is []; "),
         ("step_s 1", "invalid TOML"),
     ],
