@@ -268,7 +268,8 @@ class Averager:
             return "the next call to step() is long overdue; check whether the training loop is evaluating, or hung"
         if (refusal := self._stats.usual_refusal) is not None:
             return refusal.detail
-        return f"exchanges do not complete at {rate(self.pacer.allowance)}; raise --max-upload or --share if possible"
+        options = "--max-upload" if self._replica.is_auxiliary else "--max-upload or --share"
+        return f"exchanges do not complete at {rate(self.pacer.allowance)}; raise {options} if possible"
 
     def take_stall_s(self) -> float:
         """Return the time for which exchanges have stalled training since the last call, in seconds.

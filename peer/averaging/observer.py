@@ -124,9 +124,11 @@ class SwarmObserver:
         pacer = self._pacers.main
         if self._members.live and pacer.is_allowance_known and round_s:
             sweep_s = pacer.idle_sweep_s
-            detail = (
-                f"this peer needs {duration(sweep_s)} to exchange the model once, so most of its work is lost. Allow "
-                f"{rate(pacer.idle_allowance * sweep_s / round_s)} for exchanges (--max-upload, --share), or "
-                "choose a smaller model"
+            advice = (
+                f"most of its work is lost. Allow {rate(pacer.idle_allowance * sweep_s / round_s)} for exchanges "
+                "(--max-upload, --share), or choose a smaller model"
             )
+            if self._replica.is_auxiliary:
+                advice = "it falls behind the members. Raise --max-upload to what `peer run forecast` recommends"
+            detail = f"this peer needs {duration(sweep_s)} to exchange the model once, so {advice}"
             self._stats.check_minimum("slow-upload", round_s / sweep_s, 1 / MAX_SWEEP_ROUNDS, detail)

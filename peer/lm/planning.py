@@ -53,7 +53,7 @@ class AuxiliaryPlan:
 
     def __str__(self) -> str:
         if not (self.is_useful or self.keeps_model):
-            return "an auxiliary peer would add little, because the members already mix fast enough"
+            return f"an auxiliary peer would add little: with it, the worth is about {self.speedup:.1f}"
         sent_bits_per_s = ONE_BIT_RATIO * self.received_bits_per_s
         daily_bytes = (sent_bits_per_s + self.received_bits_per_s) / 8 * self.online * DAY_S
         cores = math.ceil(self.received_bits_per_s / WEIGHTS_PER_CORE_S)

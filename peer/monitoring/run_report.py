@@ -397,7 +397,10 @@ def _estimate_left_s(run: Run, amendment: Amendment, model: StateSummary, traine
 def _check_run(report: RunReport) -> Iterator[str]:
     absences = [each.absent_s for each in report.members if each.absent_s is not None]
     if report.state == "offline":
-        yield "no peer of this run is online; start one, or pass the address of one with --bootstrap"
+        yield (
+            "no peer of this run has answered. Members whose addresses this home does not know may still be training. "
+            "Start the run's server or a peer, or pass a member's address with --bootstrap"
+        )
     elif report.state == "unconfirmed":
         yield "training has ended, but the members have not confirmed one model; ask them to run: peer join --serve"
     elif report.state == "rolling back":

@@ -22,7 +22,7 @@ _STATES = {
     "finishing": "Training has ended, and the members are averaging their models.",
     "unconfirmed": "Training has ended without a confirmed model.",
     "finished": "The run has ended on one model.",
-    "offline": "No peer is online, so these figures may be outdated.",
+    "offline": "No peer has answered, so these figures may be outdated.",
 }
 
 _REASONS = {
