@@ -239,6 +239,21 @@ def test_two_share_the_load_and_a_killed_one_is_replaced_and_taken_back(tmp_path
 
 
 @pytest.mark.slow
+def test_one_that_is_added_later_gets_as_many_exchanges_as_the_first(tmp_path: Path) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        members = swarm.start_members(8)
+        swarm.start_server()
+        await asyncio.sleep(60)
+        swarm.start_server(SECOND)
+        await asyncio.sleep(60)
+        first, second = (share_of_upload(swarm, members, server, 90) for server in SERVERS)
+        assert second == pytest.approx(first, rel=0.2)
+        assert swarm.node(SECOND).replica.work_weight == pytest.approx(swarm.node(SERVER).replica.work_weight, rel=0.2)
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.slow
 def test_members_stop_following_one_that_sends_garbage(tmp_path: Path) -> None:
     async def scenario(swarm: AuxiliarySwarm) -> None:
         members = swarm.start_members(4)
