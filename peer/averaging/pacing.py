@@ -134,7 +134,7 @@ class BandwidthEstimator:
     """Estimates the download bandwidth from the rates at which recent legs have arrived. No probes are sent."""
 
     def __init__(self) -> None:
-        self._rates: deque[tuple[str, float]] = deque(maxlen=MEASUREMENTS)
+        self._rates: deque[tuple[str, float] | None] = deque(maxlen=MEASUREMENTS)
         self.bits_per_s: float | None = None
 
     def add(self, partner: str, size_bytes: int, seconds: float) -> None:
@@ -142,15 +142,16 @@ class BandwidthEstimator:
 
         Slow partners and concurrent downloads lower some of the rates, so each partner votes with its upper quartile.
         The estimate is the highest rate that more than a third of the partners confirm.
+
+        A leg that was too short to be timed has 0 bytes, and still displaces an old rate. A low estimate leads to short
+        legs, and would otherwise last forever.
         """
-        if not size_bytes:
-            return
-        self._rates.append((partner, 8 * size_bytes / (seconds + TIMING_ERROR_S)))
+        self._rates.append((partner, 8 * size_bytes / (seconds + TIMING_ERROR_S)) if size_bytes else None)
         by_partner: dict[str, list[float]] = defaultdict(list)
-        for name, rate in self._rates:
+        for name, rate in filter(None, self._rates):
             by_partner[name].append(rate)
         votes = sorted(sorted(rates)[3 * (len(rates) - 1) // 4] for rates in by_partner.values())
-        self.bits_per_s = votes[(2 * len(votes) - 1) // 3]
+        self.bits_per_s = votes[(2 * len(votes) - 1) // 3] if votes else None
 
 
 class Pacer:

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from peer.averaging.pacing import (
     BURST_S,
     CHEAP_BITS_PER_S,
+    MEASUREMENTS,
     ArrivalTimer,
     BandwidthBudget,
     BandwidthEstimator,
@@ -210,3 +211,13 @@ def test_a_quarter_of_the_peers_cannot_change_the_bandwidth_estimate(claimed_s: 
     for partner in ("eve", "mallory") * 5:
         estimator.add(partner, 5_000_000, claimed_s)
     assert estimator.bits_per_s == honest
+
+
+def test_a_low_estimate_does_not_outlast_the_exchanges_that_were_too_short_to_be_timed() -> None:
+    estimator = BandwidthEstimator()
+    estimator.add("server", 5_000, 8.0)
+    estimates = []
+    for _ in range(MEASUREMENTS):
+        estimator.add("server", 0, 0.0)
+        estimates.append(estimator.bits_per_s)
+    assert estimates == [pytest.approx(5e3, rel=0.01)] * (MEASUREMENTS - 1) + [None]
