@@ -1,6 +1,7 @@
 """A peer's bandwidth and CPU time for exchanges: fills its token buckets, and charges each exchange to one of them."""
 
 from collections.abc import Callable
+from itertools import chain
 
 from peer.averaging.delta import SlicedModel
 from peer.averaging.exchange import Exchange
@@ -74,7 +75,7 @@ class BandwidthAccount:
         if self._run.exchange.is_throttled:
             round_s = self._run.round_seconds or (self._run.inner_steps or 0) * status.busy_s
         exchange_s = (round_s or FIRST_ROUND_S) / max(1, self._run.exchange.per_round)
-        stages = [status.stage, *(each.summary.stage for each in self._members.live)]
+        stages = chain([status.stage], (each.summary.stage for each in self._members.live))
         if status.stage >= Stage.ENDED or Stage.TRAINING not in stages:
             exchange_s = min(exchange_s, FINAL_EXCHANGE_S)
         cpu_s = self._cpu_s if self._replica.device.type == "cpu" and status.stage is Stage.TRAINING else 0.0

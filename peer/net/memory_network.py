@@ -139,6 +139,7 @@ class MemoryNetwork:
         self.transferred_bytes = self.relayed_bytes = 0
         self.overloaded_relays: tuple[Member, ...] = ()
         self._sizes = defaultdict[str, SwarmSize](SwarmSize)
+        self._counted: dict[str, int] = {}  # the hub's number of records at each run's last count
         self._auxiliary_ids: Sequence[str] = ()
         self._serve: Serve | None = None
         self._serving: set[asyncio.Future[None]] = set()
@@ -239,12 +240,13 @@ class MemoryNetwork:
             self._hub.records[member.run_id, member.peer_id] = gone
 
     def swarm_size(self, run_id: str) -> SwarmSize:
-        """Return the number of peers on the hub."""
+        """Return the number of peers on the hub. They are counted anew after a lookup, and when one is added."""
+        hub = self._hub
         size = self._sizes[run_id]
-        if self._hub.uses_keys:
-            return size
-        records = (record for (run, _), record in self._hub.records.items() if run == run_id)
-        size.size = self._hub.swarm_size or max(1, sum(map(size.is_member, records)))
+        if not hub.uses_keys and (hub.swarm_size or self._counted.get(run_id) != len(hub.records)):
+            self._counted[run_id] = len(hub.records)
+            records = (record for (run, _), record in hub.records.items() if run == run_id)
+            size.size = hub.swarm_size or max(1, sum(map(size.is_member, records)))
         return size
 
     def open_record(self, signed: bytes) -> Member | None:
@@ -262,6 +264,7 @@ class MemoryNetwork:
 
         if self._hub.uses_keys:
             return await look_up(read_keys, self._sizes[run_id], runtime.rng(), self.now, everyone, including)
+        self._counted.pop(run_id, None)
         return self._visible_records(run_id)
 
     async def last_records(self, run_id: str) -> list[Member]:
