@@ -63,12 +63,12 @@ class SwarmObserver:
             update: Function that brings the scores and the reports up to date.
         """
         self.sweeps = SweepTimer(self._pacers.main.slices, runtime.monotonic())
-        checked_round = self._replica.status.round
+        checked = self._progress
         while True:
             update()
             self._observe_swarm()
-            if (round := self._replica.status.round) != checked_round:
-                checked_round = round
+            if (progress := self._progress) != checked:
+                checked = progress
                 self._check_upload()
                 self._check_partners()
             await asyncio.sleep(OBSERVE_S)
@@ -81,6 +81,11 @@ class SwarmObserver:
                 f"this peer trains on the same batches as peer {partner[:8]}, so the two learn no more than one. "
                 f"{SAME_BATCHES_ADVICE}"
             )
+
+    @property
+    def _progress(self) -> tuple[int, bool]:
+        status = self._replica.status
+        return status.round, status.stage > Stage.TRAINING
 
     def _observe_swarm(self) -> None:
         """Send the current estimates to the replica. Refused peers count as idle."""
@@ -122,7 +127,9 @@ class SwarmObserver:
         """Raise an alarm if this peer uploads too little for the model size."""
         round_s = self._run.round_seconds or self._replica.status.round_s
         pacer = self._pacers.main
-        if self._members.live and pacer.is_allowance_known and round_s:
+        if self._replica.status.stage > Stage.TRAINING:  # No more work can be lost.
+            self._stats.check_minimum("slow-upload", math.inf, 1 / MAX_SWEEP_ROUNDS, "")
+        elif self._members.live and pacer.is_allowance_known and round_s:
             sweep_s = pacer.idle_sweep_s
             advice = (
                 f"most of its work is lost. Allow {rate(pacer.idle_allowance * sweep_s / round_s)} for exchanges "

@@ -154,6 +154,16 @@ def test_a_slow_upload_raises_an_alarm_and_a_slow_device_does_not(
     assert {each["what"] for each in events if each["event"] == "alarm" and "slow" in each["what"]} == alarms
 
 
+@pytest.mark.slow
+def test_the_alarm_of_a_slow_upload_ends_with_the_training(make_swarm: MakeSwarm) -> None:
+    experiment = timed(make_experiment("peerloom", 2, "modulo", peers=2), 4, 4.0)
+    swarm = make_swarm(make_world(experiment, Links((Link(up_mbit=6e-4), Link()))))
+    events: list[EventRecord] = []
+    swarm.peers[0].event_hooks.append(events.append)
+    swarm.finish()
+    assert [each["on"] for each in events if each.get("what") == "slow-upload"] == [True, False]
+
+
 def test_shares_sum_to_one_and_follow_the_speed_at_any_bandwidth(make_swarm: MakeSwarm) -> None:
     links = Links((Link(), Link(step_s=2), Link(up_mbit=1e-3)))
     swarm = make_swarm(make_world(timed(make_experiment("peerloom", 4, "modulo", peers=3), 100, 12.0), links))
