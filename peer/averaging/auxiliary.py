@@ -6,13 +6,14 @@ has no gradients, so it takes its round and the lag of its momentum from what th
 
     `WithAuxiliary`       the rules of an exchange for the member
     `AuxiliaryShare`      how much of its exchanges the member takes there
+    `ServerOrder`         to which of several auxiliary peers it takes them
     `AsAuxiliary`         the rules of an exchange for the auxiliary peer
     `AuxiliaryAdmission`  which offers it accepts, and what it learns from them
 """
 
 import math
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from statistics import median_high, median_low
 from typing import NamedTuple
@@ -33,7 +34,7 @@ from peer.averaging.policy import Policy
 from peer.errors import Refusal
 from peer.membership.member_list import MemberList
 from peer.net.records.summary import StateSummary
-from peer.net.wire.peer_pb2 import Offer
+from peer.net.wire.peer_pb2 import Answer, Offer
 from peer.progress.stage import Stage
 from peer.progress.token_count import bound_weight, partner_pull
 from peer.replica.auxiliary import AuxiliaryReplica
@@ -58,6 +59,9 @@ TIMED_EXCHANGES = 8
 
 MIN_WINDOW, MAX_GROWTH = 1 / 16, 4.0
 """The smallest `SliceWindow`, and the largest factor by which one grows while its slices are exchanged once."""
+
+SERVERS_PER_SHORTAGE, TOLERATED_SHORTAGES = 1 / 8, 1 / 64
+"""How much a `ServerOrder` widens when the one-bit codec is refused, and the share of refusals at which it settles."""
 
 MAX_AUXILIARY_OPEN = 256
 """Maximum number of open exchanges of an auxiliary peer, which serves many members at once."""
@@ -111,6 +115,11 @@ class WithAuxiliary(Policy):
         offer.lag_s = replica.outer.lag_steps * replica.status.step_s
         offer.diverted = self._share.diverted
 
+    def record_acceptance(self, offer: Offer, answer: Answer) -> None:
+        """Record whether the partner has had the upload for the one-bit codec."""
+        if offer.one_bit and answer.swapped:
+            self._share.order.record(is_short=not answer.one_bit)
+
     def weigh_partner(self, replica: Replica, claimed_weight: float) -> float:
         """Return the claimed weight, since the partner has no training speed and is meant to outweigh any member."""
         return bound_weight(claimed_weight)
@@ -151,16 +160,44 @@ class SliceWindow:
         self._pause_end_s = now_s + min(max_pause_s, target_s * (1 / self._slices - 1))
 
 
+class ServerOrder:
+    """Concentrates a member's exchanges on as few auxiliary peers as can carry them.
+
+    An auxiliary peer is the closer to the swarm's mean, the more members it hears from. All members therefore fill them
+    in the same order, and use more of them while those in use are short of upload. One that is busy, slow or down is
+    skipped anyway. The others are *spares*, which get just enough exchanges to stay as current as a member.
+    """
+
+    def __init__(self) -> None:
+        self._ids: list[str] = []
+        self._used = 1.0
+
+    def update(self, auxiliaries: Iterable[str]) -> None:
+        """Set the ids of the live auxiliary peers."""
+        self._ids = sorted(auxiliaries)
+
+    def record(self, is_short: bool) -> None:
+        """Record whether an auxiliary peer was short of upload when it accepted an offer."""
+        used = self._used + SERVERS_PER_SHORTAGE * (is_short - TOLERATED_SHORTAGES)
+        self._used = max(1.0, min(used, len(self._ids)))
+
+    def preference(self, auxiliary: str, members: int) -> float:
+        """Return how often a live auxiliary peer should be chosen, relative to the first, in a swarm of `members`."""
+        return min(1.0, max(1 / members, self._used - self._ids.index(auxiliary)))
+
+
 class AuxiliaryShare:
     """Gives the auxiliary peers their share of a member's upload, as far as they keep up with it.
 
     Attributes:
         diverted: The fraction of its recent offers that this peer has taken to neighbors while its upload was the limit
             and an auxiliary peer was serving. It is at most about 1 - `LIMITED_SHARE` unless they are overloaded.
+        order: Divides the share among the auxiliary peers.
     """
 
     def __init__(self, replica: Replica) -> None:
         self.diverted = 0.0
+        self.order = ServerOrder()
         self._replica = replica
         self._share = AMPLE_SHARE
         self._excess_bytes = 0.0  # what the auxiliary peers have recently received beyond their share
@@ -180,6 +217,7 @@ class AuxiliaryShare:
 
     def keep_only(self, auxiliaries: set[str], has_neighbors: bool) -> None:
         """Forget the auxiliary peers that have left. Without working neighbors, even a slow one is used in full."""
+        self.order.update(auxiliaries)
         self._windows = {name: each for name, each in self._windows.items() if has_neighbors and name in auxiliaries}
         self._serving &= self._windows.keys()
         if not self._serving:

@@ -139,6 +139,7 @@ class Initiator:
             protocol = self.runner.begin(exchange, answer, offer.summary.work_weight, answer.work_weight)
             protocol.partner_work = protocol.parse_work(answer.counter)
             check_mixing(answer.mixing)
+            exchange.policy.record_acceptance(offer, answer)
             exchange.mixings = offer.mixing, answer.mixing
             self.observer.compare_batches(exchange.partner, answer.batches)
             self.account.pacer_of(exchange).record_offer(len(answer.slices), exchange.policy.is_mutual)

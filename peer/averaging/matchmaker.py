@@ -144,11 +144,10 @@ class Matchmaker:
         The value grows with the member's work weight and its rate of sweeps. A partner that completes
         sweeps faster is closer to the swarm's mean, and passes this peer's work on to others sooner.
 
-        Auxiliary peers take equal turns. Their weights and rates result from the exchanges that they get, so one that
-        starts late would never get any. A slow one gets fewer because it declines them.
+        The weight and the rate of an auxiliary peer result from the exchanges that it gets, so they cannot rank it.
         """
         if self._members.is_auxiliary(member.peer_id):
-            return 1.0
+            return self.share.order.preference(member.peer_id, self._members.count + 1)
         mixing = self._replica.sweep_s / member.claims.sweep_s if member.claims.sweep_s else 1.0
         mixing = min(mixing, MAX_PREFERENCE) if mixing < math.inf else 1.0
         weight = self._replica.cap_weight(member.claims.state.work_weight)

@@ -1,7 +1,7 @@
 """The rules of an exchange that depend on who takes part. `peer.averaging.auxiliary` has the exceptions."""
 
 from peer.averaging.pacing import Pacer
-from peer.net.wire.peer_pb2 import Offer
+from peer.net.wire.peer_pb2 import Answer, Offer
 from peer.progress.token_count import bound_weight
 from peer.replica.replica import Replica
 
@@ -49,6 +49,9 @@ class Policy:
 
     def extend_offer(self, offer: Offer, replica: Replica, pacer: Pacer) -> None:
         """Set the fields of an offer that only this kind of partner reads."""
+
+    def record_acceptance(self, offer: Offer, answer: Answer) -> None:
+        """Read the fields of an answer that only this kind of partner sets."""
 
     def weigh_partner(self, replica: Replica, claimed_weight: float) -> float:
         """Return the work weight that the partner gets."""

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 import torch
 
-from peer.averaging.auxiliary import AMPLE_SHARE, LIMITED_SHARE
+from peer.averaging.auxiliary import AMPLE_SHARE, LIMITED_SHARE, REPORT_ROUNDS
+from peer.averaging.codec import ONE_BIT_RATIO
 from peer.averaging.outcomes import ANSWER_S
 from peer.replica.auxiliary import auxiliary_weight
 from peer.run.definition import ExchangeConfig, OuterConfig
@@ -212,14 +213,14 @@ def test_the_reply_has_one_bit_only_if_both_can_afford_it(
 
 
 @pytest.mark.slow
-def test_two_share_the_load_and_a_killed_one_is_replaced_and_taken_back(tmp_path: Path) -> None:
+def test_a_killed_one_is_replaced_and_taken_back(tmp_path: Path) -> None:
     async def scenario(swarm: AuxiliarySwarm) -> None:
         members = swarm.start_members(4)
         for server in SERVERS:
             swarm.start_server(server)
         await asyncio.sleep(80)
         shares = [share_of_upload(swarm, members, server, 30) for server in SERVERS]
-        assert sum(shares) == pytest.approx(LIMITED_SHARE, abs=0.1) and min(shares) > sum(shares) / 3
+        assert sum(shares) == pytest.approx(LIMITED_SHARE, abs=0.1) and min(shares) > 0
         swarm.hub.partition([SERVER], [SECOND])
         await asyncio.sleep(80)  # An exchange takes about six seconds, and counts only once it has ended.
         used = sum(each["bytes_sent"] for name in members for each in swarm.exchanges(name, since_s=80))
@@ -239,16 +240,38 @@ def test_two_share_the_load_and_a_killed_one_is_replaced_and_taken_back(tmp_path
 
 
 @pytest.mark.slow
-def test_one_that_is_added_later_gets_as_many_exchanges_as_the_first(tmp_path: Path) -> None:
+def test_one_that_is_added_later_takes_what_the_first_cannot_carry(tmp_path: Path) -> None:
     async def scenario(swarm: AuxiliarySwarm) -> None:
         members = swarm.start_members(8)
-        swarm.start_server()
+        max_upload = 0.5 * ONE_BIT_RATIO * len(members) * swarm.upload
+        swarm.start_server(max_upload=max_upload)
         await asyncio.sleep(60)
-        swarm.start_server(SECOND)
-        await asyncio.sleep(60)
-        first, second = (share_of_upload(swarm, members, server, 90) for server in SERVERS)
-        assert second == pytest.approx(first, rel=0.2)
-        assert swarm.node(SECOND).replica.work_weight == pytest.approx(swarm.node(SERVER).replica.work_weight, rel=0.2)
+        swarm.start_server(SECOND, max_upload=max_upload)
+        await asyncio.sleep(100)
+        shares = [share_of_upload(swarm, members, server, 100) for server in SERVERS]
+        assert sum(shares) == pytest.approx(LIMITED_SHARE, abs=0.1) and min(shares) > sum(shares) / 4
+        exchanges = [each for server in SERVERS for each in swarm.exchanges(server, since_s=100)]
+        sent, received = (sum(each[key] for each in exchanges) for key in ("bytes_sent", "bytes_received"))
+        assert sent / received > 3  # Nearly all replies have one bit.
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [2, 3, pytest.param(30, marks=pytest.mark.long)])
+def test_one_that_is_not_needed_stays_as_current_as_a_member_and_leaves_the_rest_to_the_first(
+    tmp_path: Path, count: int
+) -> None:
+    async def scenario(swarm: AuxiliarySwarm) -> None:
+        members = swarm.start_members(count)
+        for server in SERVERS:
+            swarm.start_server(server)
+        await asyncio.sleep(140)
+        first, spare = (sum(each["slices"] for each in swarm.exchanges(server, since_s=60)) for server in SERVERS)
+        assert 0.5 < spare / ((first + spare) / count) < 3
+        lag = swarm.node(members[0]).replica.status.round - swarm.node(SECOND).replica.status.round
+        assert lag <= REPORT_ROUNDS < RUN.exchange.max_lag
+        assert len(swarm.events(SECOND, "state-sync")) == 1 and not swarm.events(SECOND, "alarm")
 
     play(tmp_path, scenario)
 
