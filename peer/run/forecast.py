@@ -4,24 +4,24 @@ The *speed-up* is the time that the swarm's fastest machine would need on its ow
 divided by the duration of the run. It depends on the peers' speeds v, relative to the fastest, and on the number of
 *sweeps* that each peer completes during the run, where a sweep is one exchange of the whole model:
 
-    speed-up = Σ v / (1 + c (W − 1)^¾ u^¼ / √S)        W = Σ √v,  u = W / Σ v,  S = sweeps² / (sweeps + 16)
+    speed-up = Σ v / (1 + c (W − 1)^0.85 u / √S)        W = Σ √v,  u = W / Σ v,  S = sweeps² / (sweeps + 64)
 
-To use all of its work, a swarm has to take steps that grow with W^¾ u^¼ (`peer.replica.outer_rule`), where u is 1 for
-equal peers. Between exchanges, the peers drift apart like a random walk, so the steps that it can afford grow with
-√sweeps. The ratio of the two is what the swarm loses. S discounts the sweeps that work needs to reach all peers in the
-first place.
+To use all of its work, a swarm has to take steps that grow with W and with u, which is 1 for equal peers
+(`peer.replica.outer_rule`). Between exchanges, the peers drift apart like a random walk, so the steps that it can
+afford grow with √sweeps. The ratio of the two is what the swarm loses. S discounts the sweeps that work needs to reach
+all peers in the first place.
 
-The constants are fitted to runs of small models. See "The forecast" in docs/results.md for the errors.
+The numbers are fitted to runs of small models. See "The forecast" in docs/results.md for the errors.
 """
 
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import astuple, dataclass, replace
 
-MIXING_COST = 3.8
-"""The factor c."""
+MIXING_COST, SIZE_EXPONENT = 2.4, 0.85
+"""The factor c, and the power of W − 1."""
 
-SPREADING_SWEEPS = 16.0
+SPREADING_SWEEPS = 64.0
 """A run with this many sweeps profits from only half of them."""
 
 DELAY_STEPS = 0.5
@@ -33,7 +33,7 @@ AUXILIARY_SWEEPS = 2.3
 DOWNLOAD_SWEEPS = 6.0
 """Size of the state that a returning peer downloads, in sweeps: 15.5 instead of 2.55 bits per weight."""
 
-TOLERATED_LOSS = 1 / 8
+TOLERATED_LOSS = 0.1
 """The loss that a peer accepts to save traffic, relative to its useful work. Twice the upload would then gain 3%."""
 
 FIBER_RATIO = 8.0
@@ -101,10 +101,9 @@ class Forecast:
 def with_pull(machine: Machine, pull: float) -> Machine:
     """Return a machine that mixes as well with equal partners as the given one does with a mean pull of `pull`.
 
-    A stronger pull shortens the life of a peer's noise, and brings in less of the partner's. With the pull of 0.92 in a
-    large swarm, noise lasts for 0.6 sweeps instead of 2.0. The square of the pull approximates that.
+    A stronger pull shortens the life of a peer's noise, and the lag of its momentum, in proportion.
     """
-    return replace(machine, sweep_s=machine.sweep_s / max(1.0, 2 * pull) ** 2)
+    return replace(machine, sweep_s=machine.sweep_s / max(1.0, 2 * pull))
 
 
 def with_auxiliary(machines: Sequence[Machine], weight: float, run_s: float, min_sweep_s: float = 0.0) -> list[Machine]:
@@ -168,7 +167,7 @@ def total_weight(machines: Sequence[Machine]) -> float:
 
 def _mixing_cost(machines: Sequence[Machine], others_weight: float) -> float:
     total_speed = max(1.0, sum(each.count * each.speed for each in machines) / _unit_weight(machines) ** 2)
-    return MIXING_COST * math.pow(others_weight, 0.75) * math.pow(total_weight(machines) / total_speed, 0.25)
+    return MIXING_COST * math.pow(others_weight, SIZE_EXPONENT) * total_weight(machines) / total_speed
 
 
 def _unit_weight(machines: Sequence[Machine]) -> float:
