@@ -25,7 +25,7 @@ from peer.progress.fingerprint import SIZE
 from peer.progress.stage import Standing
 from peer.progress.validation import SPIKE, with_margin
 from peer.replica.checkpoints.choice import describe_jumps
-from peer.replica.checkpoints.history import CurvePoint, RefusedPartner, RunHistory
+from peer.replica.checkpoints.history import CurvePoint, RefusedPartner, RunHistory, rank_servers
 from peer.run.access import AccessList
 from peer.run.amendment import Amendment
 from peer.run.definition import Run
@@ -43,6 +43,9 @@ MAX_IDLE_S = 24 * 3600.0
 
 SPARE_CHECKPOINTS = 2
 """A server needs attention once its disk has no room for this many more checkpoints."""
+
+MAX_FAILURE_LENGTH = 1000
+"""Number of characters of the reason for which a server has not answered. It lists every route that was tried."""
 
 THIS_HOME = ""
 """Takes the place of a peer id for what the home's own files say."""
@@ -218,7 +221,7 @@ async def gather_evidence(members: MemberList) -> Evidence:
             if isinstance(error, ProtocolError) and error.reason == "protocol":
                 reports[peer_id] = PeerReport(inactive=OTHER_VERSION)
             else:
-                failures[peer_id] = printable(str(error))
+                failures[peer_id] = printable(str(error), MAX_FAILURE_LENGTH)
 
     await asyncio.gather(*map(ask, members.auxiliary_ids))
     online = [records[each] for each in models if evidence.is_online(each) and not members.is_auxiliary(each)]
@@ -293,8 +296,8 @@ def build_report(run: Run, amendment: Amendment, evidence: Evidence) -> RunRepor
 
 def _choose_history(reports: Mapping[str, PeerReport], access: AccessList) -> str:
     """Return the server with the most checkpoints, or else the first member that has any."""
-    counts = {peer_id: len(each.history.checkpoints) for peer_id, each in reports.items()}
-    return max(counts, key=lambda each: (counts[each] * (each in access.auxiliaries), counts[each] > 0), default="")
+    servers = rank_servers({name: each.history for name, each in reports.items() if name in access.auxiliaries})
+    return max([*servers, *reports], key=lambda each: bool(reports[each].history.checkpoints), default="")
 
 
 def _find_refused(amendment: Amendment, evidence: Evidence) -> tuple[RefusedMember, ...]:

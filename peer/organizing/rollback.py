@@ -19,7 +19,7 @@ from peer.organizing.terms import with_lr
 from peer.replica.checkpoints import checkpoint_list
 from peer.replica.checkpoints.checkpoint_list import CheckpointEntry
 from peer.replica.checkpoints.choice import choose_checkpoint
-from peer.replica.checkpoints.history import CheckpointSummary, RunHistory, read_history
+from peer.replica.checkpoints.history import CheckpointSummary, RunHistory, rank_servers, read_history
 from peer.run import organizer
 from peer.run.amendment import Amendment
 from peer.statesync.rollback import find_copies, pin_checkpoint
@@ -134,17 +134,22 @@ async def _ask_holders(members: MemberList, home: Home) -> AsyncGenerator[Holder
     """Yield those who have checkpoints: the servers, the members that have trained the most, and a stopped home."""
     own_id = organizer.own_peer_id(home)
     live = [each for each in await members.refresh(voters=True) if is_fresh(each, members.now())]
-    live.sort(key=lambda each: (not members.is_auxiliary(each.peer_id), -each.claims.work))
+    live.sort(key=lambda each: -each.claims.work)
     peers = {each.peer_id: each for each in live if each.peer_id != own_id or home.is_running}
-    for peer_id in dict.fromkeys([*peers, own_id]):
+
+    async def ask(peer_id: str) -> Holder:
         if peer_id == own_id:
-            holder = Holder(None, read_history(home, members.run_id, members.amendment.access))
-        else:
-            try:
-                holder = Holder(peers[peer_id], (await fetch_report(members, peers[peer_id])).history)
-            except (Unreachable, ProtocolError) as error:
-                logger.warning("peer %s has not listed its checkpoints: %s", peer_id[:8], error)
-                continue
+            return Holder(None, read_history(home, members.run_id, members.amendment.access))
+        try:
+            return Holder(peers[peer_id], (await fetch_report(members, peers[peer_id])).history)
+        except (Unreachable, ProtocolError) as error:
+            logger.warning("peer %s has not listed its checkpoints: %s", peer_id[:8], error)
+            return Holder(peers[peer_id], RunHistory())
+
+    servers = {each: await ask(each) for each in peers if members.is_auxiliary(each)}
+    ranked = rank_servers({name: each.history for name, each in servers.items()})
+    for peer_id in dict.fromkeys([*ranked, *peers, own_id]):
+        holder = servers.get(peer_id) or await ask(peer_id)
         if holder.history.checkpoints:
             yield holder
 

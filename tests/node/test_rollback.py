@@ -272,6 +272,25 @@ async def test_a_server_with_a_full_disk_keeps_its_way_back_and_says_so(tmp_path
     await swarm.stop()
 
 
+async def test_the_latest_checkpoint_is_that_of_the_server_whose_list_is_shown(tmp_path: Path) -> None:
+    swarm = Community(tmp_path)
+    Server(swarm, SERVER, serve=True)
+    ann = Member(swarm, ANN)
+    await ann.reach(10)
+    access = swarm.draft.access
+    await swarm.publish(
+        replace(swarm.draft, access=replace(access, auxiliaries=access.auxiliaries | {BEN: f"{BEN}:1"}))
+    )
+    Server(swarm, BEN, serve=True)  # Its id is the lower one, and it has fewer checkpoints.
+    await ann.reach(14)
+    assert read_history(Home(tmp_path / BEN), swarm.run.run_id, access).checkpoints
+    shown = await swarm.show()
+    await swarm.roll_back("latest")
+    order = AmendmentStore(swarm.run, swarm.laptop.amendment(swarm.run.run_id)).current.rollback
+    assert order and order.donor == shown.history_of == SERVER
+    await swarm.stop()
+
+
 async def test_an_abandoned_checkpoint_is_marked_and_restored_only_by_its_name(tmp_path: Path) -> None:
     swarm = Community(tmp_path)
     Server(swarm, SERVER, serve=True)

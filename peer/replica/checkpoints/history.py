@@ -4,7 +4,7 @@ The organizer reads this from a server or a member, and chooses a checkpoint by 
 described by their own files. The rest is in `Home.history`, which `peer.node.history_recorder` writes.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Annotated
@@ -121,6 +121,11 @@ class RunHistory:
         ]
         curve = [each for each in self.curve if not amendment.has_abandoned(each.generation, each.validation.round)]
         return replace(self, checkpoints=tuple(checkpoints), curve=tuple(curve))
+
+
+def rank_servers(histories: Mapping[str, RunHistory]) -> list[str]:
+    """Return the ids of some servers, starting with the one whose checkpoints the organizer sees and chooses from."""
+    return sorted(histories, key=lambda each: (-len(histories[each].checkpoints), each))
 
 
 @dataclass(frozen=True)
