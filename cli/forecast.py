@@ -103,6 +103,7 @@ def _describe_plan(model: str, plan: Plan, groups: Sequence[MachineGroup]) -> Ro
 
 
 def _describe_choice(choice: Choice, groups: Sequence[MachineGroup]) -> Rows:
+    from peer.lm.model_choice import MIN_WORTH
     from peer.lm.scaling_laws import LAWS
 
     best = choice.best
@@ -118,7 +119,7 @@ def _describe_choice(choice: Choice, groups: Sequence[MachineGroup]) -> Rows:
     rows = [("" if at else "presets", line) for at, line in enumerate(lines)]
     if choice.is_one_machine_better:
         peers = sum(each.count for each in groups)
-        reason = "" if peers == 1 else "the swarm may gain too little, so "
+        reason = "" if peers == 1 else f"the swarm may be worth less than {MIN_WORTH:g} machines, so "
         rows.append(("choice", f"{reason}train on the best machine alone: {_command(choice.alone)}"))
     else:
         rows.append(("choice", f"the lowest loss is expected from: {_command(best)}"))

@@ -144,8 +144,8 @@ def invite(names: tuple[str, ...], file: TextIO | None, start_over: bool, **flag
     """Print a personal join link for each name. A member then only runs `peer join LINK`.
 
     Each link admits one peer at a time, and works without you once any peer has received the invitation. Inviting a
-    name again prints the same link, unless you have revoked it. All members see the names, and the dashboard and the
-    model card credit them for their work.
+    name again prints the same invitation with the run's current addresses, unless you have revoked it. All members see
+    the names, and the dashboard and the model card credit them for their work.
     """
     names += tuple(filter(None, map(str.strip, file or ())))
     if not names:

@@ -60,7 +60,10 @@ def appoint(session: Session, host: str, port: int, start_over: bool = False) ->
 
     def revise(old: Amendment, connected: Sequence[Member]) -> Amendment:
         access, name, link = invitations.appoint(old.access, session.run, session.home, host, port)
-        session.say(f"Appointing {host} under the name '{name}'. Links that you share from now on lead to it.")
+        session.say(
+            f"Appointing {host} under the name '{name}'. Only the links that you share from now on lead to it, so send "
+            "new ones to those who have not joined yet."
+        )
         links.append(link)
         return replace(old, access=access)
 
