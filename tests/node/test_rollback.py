@@ -277,10 +277,8 @@ async def test_the_latest_checkpoint_is_that_of_the_server_whose_list_is_shown(t
     Server(swarm, SERVER, serve=True)
     ann = Member(swarm, ANN)
     await ann.reach(10)
-    access = swarm.draft.access
-    await swarm.publish(
-        replace(swarm.draft, access=replace(access, auxiliaries=access.auxiliaries | {BEN: f"{BEN}:1"}))
-    )
+    access = replace(swarm.draft.access, auxiliaries={each: f"{each}:1" for each in (SERVER, BEN)})
+    await swarm.publish(replace(swarm.draft, access=access))
     Server(swarm, BEN, serve=True)  # Its id is the lower one, and it has fewer checkpoints.
     await ann.reach(14)
     assert read_history(Home(tmp_path / BEN), swarm.run.run_id, access).checkpoints
