@@ -128,12 +128,12 @@ def test_a_server_has_traffic_only_while_its_members_train() -> None:
 @pytest.mark.parametrize(
     ("grid", "result"),
     [
-        ("speedup", "speedup + speedup_more + speedup_second + speedup_spares"),
+        ("speedup", "speedup + speedup_more + speedup_second + speedup_spares + speedup_large"),
         ("grids/wide", "wide"),
         ("grids/nodes", "nodes"),
     ],
 )
-def test_the_forecast_is_within_a_fifth_of_the_swarms_of_up_to_32_peers(grid: str, result: str) -> None:
+def test_the_forecast_is_within_a_fifth_of_the_recorded_swarms(grid: str, result: str) -> None:
     recorded = figures.read_result(result)
     experiments = {each.label: each for each in Grid.load(figures.ROOT / "benchmarks" / f"{grid}.toml").experiments}
     rows = recorded["runs"] if grid == "grids/nodes" else figures.swarm_rows(recorded)
