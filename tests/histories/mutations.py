@@ -147,7 +147,6 @@ MUTATIONS: tuple[Mutation, ...] = (
     outdated_snapshot,
     verdict_from_one_slice,
     no_final_averaging,
-    first_final_model_wins,
     buffers_hide_differences,
 )
 DISHONEST_MUTATIONS: tuple[Mutation, ...] = (ignored_block, rollback_keeps_the_count)

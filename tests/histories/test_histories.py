@@ -37,7 +37,14 @@ from tests.histories.generate import (
 )
 from tests.histories.intruder import Intrusion
 from tests.histories.invariants import INVARIANTS, MAX_DIVERGENCE, Violation, check, find_applied
-from tests.histories.mutations import DISHONEST_MUTATIONS, MUTATIONS, Mutation, no_final_averaging, unseen_codec_error
+from tests.histories.mutations import (
+    DISHONEST_MUTATIONS,
+    MUTATIONS,
+    Mutation,
+    first_final_model_wins,
+    no_final_averaging,
+    unseen_codec_error,
+)
 from tests.histories.run import run_history
 from tests.histories.timeline import digest
 
@@ -342,6 +349,19 @@ def test_a_lasting_silence_has_an_alarm_and_the_lack_of_one_is_noticed(step_s: f
 def test_peers_that_stay_but_do_not_agree_are_noticed() -> None:
     with no_final_averaging():
         assert "remaining_peers_agree" in {each.invariant for each in check(run_history(generate_plain(37)))}
+
+
+@pytest.mark.slow
+def test_a_peer_keeps_more_work_than_the_final_model_has_and_its_loss_is_noticed() -> None:
+    """Its partner has ended the run without knowing of that work. Only one seed in several hundred gets there."""
+    plan = generate_plain(5)
+    ann, ben = (replace(each, max_steps=None, serve=False, step_s=1.0) for each in plan.peers[:2])
+    peers = replace(ann, start_s=0.0, batch=1), replace(ben, start_s=5.0, batch=3)
+    faults = (Pause(1, 15.0, 10.0), DhtCut(1, 23.0, 62.0), Partition(0, 30.0, 50.0, (0,)))
+    plan = replace(plan, run=Run("history", rounds=6, round_seconds=10.0), round_s=10.0, peers=peers, faults=faults)
+    assert not check(run_history(plan))
+    with first_final_model_wins():
+        assert {each.invariant for each in check(run_history(plan))} == {"final_models_cost_no_work"}
 
 
 def test_each_invariant_applies_often_enough() -> None:
