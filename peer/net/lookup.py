@@ -44,14 +44,15 @@ async def look_up(
         is_done = thorough if swarm.is_counted else bool(found) and number_of_keys(swarm.size) >= assumed_keys
     # Other peers may have another estimate of the swarm size, and so use other keys.
     keys = sorted({key_of(peer_id, factor * swarm.size) for peer_id in including for factor in (0.5, 1, 2)})
-    # The loop has read all keys that this peer assumes, so only those that other members use in addition remain.
-    if swarm.is_counted:
-        own = number_of_keys(swarm.size)
-        used = max((number_of_keys(each.swarm_size) for each in found if swarm.is_member(each)), default=own)
-        keys = list(range(own, min(used, MAX_KEY_RATIO * own)))
+    own = number_of_keys(swarm.size)
+    used = max((number_of_keys(each.swarm_size) for each in found if swarm.is_member(each)), default=own)
     if everyone and found:
-        keys = list(range(number_of_keys(2 * swarm.size)))
+        # A key that happens to hold few records makes the swarm seem small, so the members' estimates count too.
+        keys = list(range(max(number_of_keys(2 * swarm.size), min(used, KEYS_AT_ONCE))))
         found = []
+    elif swarm.is_counted:
+        # The loop has read all keys that this peer assumes, so only those that other members use in addition remain.
+        keys = list(range(own, min(used, MAX_KEY_RATIO * own)))
     for first in range(0, len(keys), KEYS_AT_ONCE):
         read = await read_keys(keys[first : first + KEYS_AT_ONCE], swarm.is_counted)
         found += [record for records in read for record in records]

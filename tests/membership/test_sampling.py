@@ -1,13 +1,14 @@
 """Peer sampling, swarm size estimation and DHT keys, tested on simulated swarms."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from random import Random
 
 import pytest
 
 from peer.membership.sampling import CAPACITY, CLOCK_SLACK_S, MAX_PER_PARTNER, PeerSample
 from peer.net.dht_keys import CORRECTION, KEYS_PER_READ, SwarmSize, key_of, number_of_keys
+from peer.net.lookup import look_up
 from peer.net.records.liveness import LIFE_S, LONGEST_INTERVAL_S, refresh_interval_s
 from peer.net.records.member import Member
 from peer.net.version import Version
@@ -254,3 +255,17 @@ def test_a_partitioned_swarm_merges_again() -> None:
     assert all(large.known(peer) - ours for peer in small.peers)
     known_by = Counter(name for peer in large.peers[:100] for name in large.known(peer))
     assert min(known_by[name] for name in ours) >= 10
+
+
+@pytest.mark.parametrize("size", [45, 100, 400])
+async def test_a_lookup_of_everyone_is_not_misled_by_a_key_with_few_records(size: int) -> None:
+    names = list(map(str, range(size)))
+    left_out = [each for each in names if key_of(each, size) == 0][2:]
+    records = [make_record(each, swarm_size=size) for each in names if each not in left_out]
+
+    async def read_keys(keys: Sequence[int], thorough: bool) -> list[list[Member]]:
+        return [[each for each in records if key_of(each.peer_id, size) == key] for key in keys]
+
+    swarm = SwarmSize()
+    swarm.size = 1.0  # Reads of keys that no member uses lead there.
+    assert set(await look_up(read_keys, swarm, Random(0), lambda: NOW_S, everyone=True)) == set(records)
