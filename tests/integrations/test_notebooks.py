@@ -5,6 +5,7 @@ import re
 import signal
 import sys
 import threading
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,6 +18,7 @@ from safetensors.torch import load_file
 from peer.integrations.notebook import NotebookPeer, read_link
 from peer.net.join_link import JoinLink
 from peer.replica.checkpoints import checkpoint_list
+from tests.lm.local_training import tiny
 from tests.support.memory_swarm import CORPUS
 from tests.support.process_swarm import DEADLINE_S, Processes
 from tests.support.tiny_llama import save_tiny_llama
@@ -25,6 +27,7 @@ pytestmark = [pytest.mark.realtime, pytest.mark.filterwarnings("ignore::Deprecat
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SLOW_SAVE_S = 26.0  # as for gpt-720m
+LOCAL = ("--listen", "127.0.0.1", "--no-lan", "--device", "cpu")
 
 
 @pytest.fixture(autouse=True)
@@ -33,6 +36,12 @@ def installed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     for name in ("IPYTHONDIR", "JUPYTER_RUNTIME_DIR"):
         monkeypatch.setenv(name, str(tmp_path / name))
+
+
+def write_run(folder: Path, rounds: int = 100_000) -> list[str]:
+    """Return the options for a run of a tiny model, with rounds of a few steps."""
+    (path := folder / "tiny.toml").write_text(replace(tiny(), inner_steps=20, rounds=rounds).to_toml())
+    return ["--run", str(path)]
 
 
 def execute(notebook: Any, folder: Path, **options: Any) -> list[Any]:
@@ -109,23 +118,23 @@ def test_an_unattended_notebook_without_the_secret_names_it(tmp_path: Path) -> N
 
 
 def test_an_interrupted_peer_gets_the_time_that_it_needs_to_save(processes: Processes) -> None:
-    options = ["--model", "gpt-nano", "--duration", "1h", "--listen", "127.0.0.1", "--no-lan", "--device", "cpu"]
-    with NotebookPeer(processes.folder / "ann", *options, threads=1) as ann:
-        wait_until_shown(processes, ann, "Training alone")
+    with NotebookPeer(processes.folder / "ann", *write_run(processes.folder), *LOCAL, threads=1) as ann:
+        processes.until(lambda: ann.poll() and processes.events("ann", "round"))  # Before, there is nothing to save.
         holder = ann.home.holder()
         assert holder is not None
         os.kill(holder.pid, signal.SIGSTOP)
         threading.Timer(SLOW_SAVE_S, os.kill, [holder.pid, signal.SIGCONT]).start()
-    assert processes.events("ann", "stop") and processes.events("ann", "checkpoint")
+    (stop,) = processes.events("ann", "stop")
+    assert stop["saved"] and checkpoint_list.select(ann.home.path, "latest").round == stop["round"] > 0
 
 
 def test_a_notebook_shows_why_a_peer_cannot_start_and_what_it_does_after_a_restart(processes: Processes) -> None:
-    run = ["--model", "gpt-nano", "--duration", "1h"]
-    local = ["--listen", "127.0.0.1", "--no-lan", "--device", "cpu"]
+    run = write_run(processes.folder)
 
     def train_and_interrupt() -> None:
-        with NotebookPeer(processes.folder / "ann", *run, *local, threads=1) as ann:
+        with NotebookPeer(processes.folder / "ann", *run, *LOCAL, threads=1) as ann:
             wait_until_shown(processes, ann, "Training alone")
+            processes.until(lambda: processes.events("ann", "round"))
             assert not re.search(r"\bnan\b", ann.describe())
             assert ann.wait_for_link() not in ann.describe()
             raise KeyboardInterrupt
@@ -134,7 +143,7 @@ def test_a_notebook_shows_why_a_peer_cannot_start_and_what_it_does_after_a_resta
         with pytest.raises(KeyboardInterrupt, match="has a checkpoint of round"):
             train_and_interrupt()
     link = processes.events("ann", "start")[-1]["link"]
-    with NotebookPeer(processes.folder / "ben", link, *local, threads=1) as ben:
+    with NotebookPeer(processes.folder / "ben", link, *LOCAL, threads=1) as ben:
         wait_until_shown(processes, ben, "cannot reach the swarm")
 
 
