@@ -394,9 +394,10 @@ class DDP(Contestant):
         del self._ddp
         gc.collect()
         # PowerSGD's callbacks refer to the group. If one of Gloo's threads dropped the last reference, it would try to
-        # join itself, and abort the process. The two references that remain are the variable and the argument.
+        # join itself, and abort the process.
+        unshared = object()
         end_s = time.monotonic() + 2 * self.job.timeout_s
-        while sys.getrefcount(group) > 2 and time.monotonic() < end_s:
+        while sys.getrefcount(group) > sys.getrefcount(unshared) and time.monotonic() < end_s:
             time.sleep(0.01)
 
     def _try_to_compute_gradients(self) -> bool:
