@@ -3,7 +3,7 @@
 
 Real daemons train a tiny model in network namespaces, behind real NATs, on emulated connections. Their steps are padded
 by sleeping, as if each had its own GPU. Requires Linux and root. Exits with 1 unless all peers end on one model that is
-better than that of the fastest peer alone, or if there is any alarm: nothing in this run calls for one.
+better than that of the fastest peer alone, or if there is an alarm other than the wait for the rollback.
 
 With --full-size, four daemons hold the tensors of gpt-125m instead, on connections that are not scaled down. Their
 steps are replaced by a cheap stand-in. Exits with 1 unless they end on one model.
@@ -182,8 +182,9 @@ class Rehearsal(Processes):
         return [each["detail"] for each in self.events(name, "skip") if each["exchange_id"]]
 
     def list_alarms(self) -> list[str]:
-        """Return a line for each alarm that a peer has raised."""
+        """Return a line for each alarm that a peer has raised, except the one with which it follows a rollback."""
         alarms = [(name, each) for name in (*self.homes, PUBLIC) for each in self.events(name, "alarm") if each["on"]]
+        alarms = [(name, each) for name, each in alarms if each["what"] != "awaiting-rollback"]
         return [f"{each['time'][11:19]} {name}: {each['detail']}" for name, each in alarms]
 
     def _finish_in(self, rounds: int) -> None:
