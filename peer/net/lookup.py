@@ -7,7 +7,7 @@ from peer.net.dht_keys import MAX_PER_KEY, RandomSampler, SwarmSize, key_of, num
 from peer.net.records.member import Member
 
 KEYS_AT_ONCE = 64
-"""Number of concurrent key lookups when reading more than a sample."""
+"""Number of concurrent key lookups when reading more than a sample, and the most that one member's claim can cause."""
 
 MAX_KEY_RATIO = 4
 """Limit on the additional keys that a lookup reads in a small swarm, as a multiple of this peer's number of keys.

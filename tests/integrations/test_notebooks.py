@@ -38,9 +38,9 @@ def installed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         monkeypatch.setenv(name, str(tmp_path / name))
 
 
-def write_run(folder: Path, rounds: int = 100_000) -> list[str]:
+def write_run(folder: Path) -> list[str]:
     """Return the options for a run of a tiny model, with rounds of a few steps."""
-    (path := folder / "tiny.toml").write_text(replace(tiny(), inner_steps=20, rounds=rounds).to_toml())
+    (path := folder / "tiny.toml").write_text(replace(tiny(), inner_steps=20, rounds=100_000).to_toml())
     return ["--run", str(path)]
 
 
