@@ -1,8 +1,8 @@
-"""Starts Python programs by forking a process that has already imported torch and transformers.
+"""Starts Python programs by forking a process that has already imported torch, transformers and peerloom.
 
-These imports take most of the CPU time of a short-lived daemon. The forked program is otherwise an ordinary process: it
-imports peerloom itself, and has its own process group, environment, signal handlers and exit status. Unlike the fork
-server of `multiprocessing`, this one also preserves the interpreter's shutdown, which the library uses to save at exit.
+Importing these modules and destroying them at exit takes most of the CPU time of a short-lived program, so a forked one
+does neither. It is otherwise an ordinary process, with its own process group, environment, signal handlers and exit
+status. Unlike the fork server of `multiprocessing`, this one runs the exit handlers, in which the library saves.
 """
 
 import atexit
@@ -30,10 +30,17 @@ PRELOADED = (
     "transformers.models.auto.modeling_auto",
     "transformers.models.auto.tokenization_auto",
     "transformers.models.gpt2.modeling_gpt2",
+    "peft",
+    "peer.cli.join",
+    "peer.cli.main",
+    "peer.lm.daemon.daemon",
+    "peer.net.network",
+    "peer.optimizer",
 )
 READ_AT_IMPORT = ("HOME", "HF_", "XDG_", "PYTHON", "OMP_", "CUDA_", "TORCHDYNAMO_", "TWIN_")
-"""Prefixes of the environment variables that the server may have read. It is restarted when one of them changes."""
+"""Prefixes of the environment variables that the server may have read. Other values need another server."""
 
+MAX_SERVERS = 2  # for the usual environment, and for that of the current test
 MAX_REQUEST_BYTES = 1 << 18
 
 
@@ -75,6 +82,7 @@ class _Server:
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         self.socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        environment = {**environment, "JE_ARROW_MALLOC_CONF": "background_thread:false"}  # Threads cannot be forked.
         with theirs:
             self._process = subprocess.Popen([sys.executable, "-P", __file__], stdin=theirs.fileno(), env=environment)
 
@@ -105,6 +113,7 @@ def start(
     """Start a command in its own process group, and in the network namespace at the path `network` if one is given.
 
     Only `peer ...`, `python [-P] SCRIPT ...` and `python [-P] -c CODE ...` are forked. Other commands are executed.
+    CODE imports peerloom itself, so that it can patch a module before others use it.
     Each backward pass of a forked program sleeps for `step_s` seconds, as if it waited for a GPU. A daemon that trains
     while a test waits for something else then leaves the CPU to the other processes.
     """
@@ -114,9 +123,9 @@ def start(
         return subprocess.Popen([*enter, *words], stdout=stdout, stderr=stderr, cwd=cwd, env=env, process_group=0)
     env = dict(env or os.environ)
     key = frozenset(each for each in env.items() if each[0].startswith(READ_AT_IMPORT))
-    if key not in _servers:
-        _close_servers()
-        _servers[key] = _Server(env)
+    _servers[key] = _servers.pop(key, None) or _Server(env)
+    if len(_servers) > MAX_SERVERS:
+        _servers.pop(next(iter(_servers))).close()
     request = {"arguments": words[1:], "cwd": str(cwd or Path.cwd()), "env": env, "network": network, "step_s": step_s}
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     with theirs:
@@ -147,11 +156,11 @@ def run(
 def _serve() -> dict[str, Any]:
     """Fork for each request on standard input. Returns only in the forked processes, with their request."""
     gc.disable()
+    inherited = dict(os.environ)
     for name in PRELOADED:
         import_module(name)
     gc.freeze()  # Collections would otherwise copy the shared pages.
     gc.enable()
-    atexit.register(gc.unfreeze)  # Triton would report its frozen objects as leaks.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.socket(fileno=os.dup(0)) as requests:
         while True:
@@ -168,7 +177,9 @@ def _serve() -> dict[str, Any]:
         os.dup2(source, number)
         os.close(source)
     _fork_and_report(channel)
-    return dict(json.loads(message))
+    request = dict(json.loads(message))
+    request["env"] |= {name: value for name, value in os.environ.items() if name not in inherited}  # set by imports
+    return request
 
 
 def _fork_and_report(channel: int) -> None:
@@ -211,10 +222,35 @@ def _run_program(arguments: list[str], cwd: str, env: dict[str, str], network: s
         sys.path.insert(0, "" if arguments[0] == "-c" else os.path.dirname(arguments[0]))
     sys.argv = arguments
     if arguments[0] == "-c":
+        for name in [each for each in sys.modules if each.partition(".")[0] == "peer"]:
+            del sys.modules[name]
         exec(arguments.pop(1), {"__name__": "__main__"})
     else:
         runpy.run_path(arguments[0], run_name="__main__")
 
 
+def _main() -> None:
+    status = 0
+
+    @atexit.register  # The first handler runs last.
+    def exit_at_once() -> None:
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(OSError, ValueError):
+                stream.flush()
+        if status < 0:
+            signal.signal(-status, signal.SIG_DFL)
+            signal.raise_signal(-status)
+        os._exit(status)
+
+    try:
+        _run_program(**_serve())
+    except SystemExit as error:
+        status = (error.code or 0) % 256 if isinstance(error.code, int | None) else 1
+        raise
+    except BaseException as error:
+        status = -signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1
+        raise
+
+
 if __name__ == "__main__":
-    _run_program(**_serve())
+    _main()

@@ -19,7 +19,10 @@ print([signal.getsignal(each) for each in (signal.SIGINT, signal.SIGCHLD)], flus
 """
 
 
-@pytest.mark.parametrize("ending", ["", "sys.exit(3)", "1 / 0", "signal.raise_signal(signal.SIGTERM)"])
+@pytest.mark.parametrize(
+    "ending",
+    ["print(1)", "sys.exit(3)", "sys.exit('no')", "1 / 0", "raise KeyboardInterrupt", "signal.raise_signal(15)"],
+)
 def test_output_and_exit_status_match_a_new_interpreter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
