@@ -30,7 +30,7 @@ PYTEST := $(BIN)/pytest --no-loadscope-reorder -rfEs $(if $(EXPECTED_SKIPS),--ex
 PROTOC := grpcio-tools==1.86.1
 
 .PHONY: swarm install test test-all test-release lint site docs wire lock clean
-.PHONY: test-fast test-slow test-daemons test-portable test-all-virtual test-all-realtime test-all-serial
+.PHONY: test-fast test-slow test-daemons test-portable test-all-virtual test-all-realtime
 
 swarm: $(VENV)/installed
 	@$(BIN)/peer swarm $(ARGS)
@@ -44,7 +44,7 @@ test-fast: $(VENV)/installed-dev
 	$(PYTEST) -n 2 --dist loadscope -m 'not slow'
 
 test-slow: $(VENV)/installed-dev
-	$(PYTEST) -n 2 --dist worksteal -m 'slow and not long and not realtime'
+	$(PYTEST) -n 2 --dist worksteal -m 'slow and not realtime and not release'
 
 # The real-time tests that finish reliably on two cores: daemons, jobs, a ported script, NAT traversal, the dashboard and
 # the emulated GPU.
@@ -66,20 +66,18 @@ test-portable: $(VENV)/installed-dev
 # This takes long, so a part that fails does not keep the others from running.
 test-all: lint
 	@$(BIN)/python -m tests.support.leftovers \
-		$(MAKE) --no-print-directory -j 1 -k test-all-virtual test-all-realtime test-all-serial
+		$(MAKE) --no-print-directory -j 1 -k test-all-virtual test-all-realtime
 
 test-all-virtual: $(VENV)/installed-dev
-	$(PYTEST) -n 2 --dist worksteal -m 'not realtime' --hypothesis-profile=full
+	$(PYTEST) -n 2 --dist worksteal -m 'not realtime and not release' --hypothesis-profile=full
 
 test-all-realtime: $(VENV)/installed-dev
-	$(PYTEST) -n 4 --dist loadgroup -m 'realtime and not serial'
+	$(PYTEST) -n 4 --dist loadgroup -m 'realtime and not release'
 
-test-all-serial: $(VENV)/installed-dev
-	$(PYTEST) -m 'serial and not release'
-
-# Thirty daemons rehearse a whole run, and peerloom races its rivals. This takes about 45 minutes on an idle machine.
+# The benchmarks and the largest swarms. Those in real time need an idle machine.
 test-release: $(VENV)/installed-dev
-	$(PYTEST) -m release
+	$(PYTEST) -n 2 --dist worksteal -m 'release and not realtime'
+	$(PYTEST) -m 'release and realtime'
 
 lint: $(VENV)/installed-dev
 	$(BIN)/ruff format --check .

@@ -99,7 +99,6 @@ def pytest_timeout_set_timer() -> Generator[None, object, object]:
 
 
 LONGEST = (
-    "compose/test_swarm",
     "test_runbook",
     "slurm/test_recipe",
     "test_leaks",
@@ -112,9 +111,8 @@ LONGEST = (
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Add the implied markers, and run the slowest files first, so that all workers finish at about the same time."""
     for item in items:
-        for marker, implied in [("release", "serial"), ("serial", "realtime"), ("realtime", "slow"), ("long", "slow")]:
-            if item.get_closest_marker(marker):
-                item.add_marker(implied)
+        if item.get_closest_marker("release") or item.get_closest_marker("realtime"):
+            item.add_marker("slow")
         if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
     items.sort(key=lambda item: not any(name in str(item.path) for name in LONGEST))

@@ -127,7 +127,7 @@ def survives(mutant: Mutant, tests: str) -> bool:
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
     with patch.object(SourceFileLoader, "get_code", get_code):
         paths = [str(ROOT / "tests" / each) for each in tests.split()]
-        os._exit(pytest.main(["-x", "-m", "not long and not realtime", "-p", "no:cacheprovider", *paths]))
+        os._exit(pytest.main(["-x", "-m", "not release and not realtime", "-p", "no:cacheprovider", *paths]))
 
 
 def main() -> None:

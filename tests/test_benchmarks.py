@@ -147,8 +147,7 @@ def test_the_yield_reaches_its_goal_and_stays_below_the_theoretical_limit() -> N
     assert all(row["bits"] > 2.5 and row["removed"] < 1 - 2**-4 and row["yield"] >= 0.28 for row in found)
 
 
-@pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.release
 def test_a_joiner_with_the_default_download_is_within_a_percent_of_an_exact_copy() -> None:
     ended = run("join_loss", "--inner", "adamw", "--round", "5", "--json")
     assert ended.returncode == 0, ended.stderr
@@ -191,6 +190,7 @@ def test_the_race_repeats_the_methods_that_end_up_best(
 
 
 @pytest.mark.release
+@pytest.mark.realtime
 @pytest.mark.parametrize("method", ["peerloom", "hivemind", "ddp"])
 def test_a_contestant_of_the_race_learns_despite_a_crash(method: str) -> None:
     if missing := missing_requirement():
@@ -205,6 +205,7 @@ def test_a_contestant_of_the_race_learns_despite_a_crash(method: str) -> None:
 
 
 @pytest.mark.release
+@pytest.mark.realtime
 @pytest.mark.timeout(3000)
 @pytest.mark.parametrize("public_node", [(), ("--auxiliary",)], ids=["bootstrap", "auxiliary"])
 def test_a_rehearsal_beats_the_fastest_machine_and_raises_no_alarm(

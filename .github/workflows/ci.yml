@@ -49,7 +49,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        targets: [lint test-all-virtual, test-all-realtime, test-all-serial, test-release]
+        targets: [lint test-all-virtual, test-all-realtime, test-release]
     uses: ./.github/workflows/linux.yml
     with:
       targets: ${{ matrix.targets }}

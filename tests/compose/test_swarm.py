@@ -8,7 +8,7 @@ import pytest
 
 from tests.compose.swarm import COMPOSE, Swarm
 
-pytestmark = [pytest.mark.realtime, pytest.mark.xdist_group("containers")]
+pytestmark = [pytest.mark.realtime, pytest.mark.release]
 
 EXCHANGES = 'peerloom_exchanges_total{outcome="done"}'
 LIMIT_BITS_PER_S = 1e6

@@ -275,7 +275,6 @@ def test_unsupported_gpu_is_skipped_and_the_reason_is_given() -> None:
         assert finding.level == level and "has kernels for it" in finding.detail
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "dtype", "offloaded"),
     [
@@ -294,7 +293,6 @@ def test_training_resumes_on_the_device_and_matches_cpu_losses(optimizer: str, d
     assert there.rounds[-1]["loss"] == pytest.approx(here.rounds[-1]["loss"], rel=1e-3 if dtype == "fp32" else 1e-2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("optimizer", "dtype", "offloaded"), [("adamw", "fp16", False), ("muon", "bf16", True)])
 def test_training_survives_running_out_of_memory_in_the_optimizer(optimizer: str, dtype: str, offloaded: bool) -> None:
     def allocate(name: str) -> None:
@@ -316,7 +314,6 @@ def test_training_survives_running_out_of_memory_in_the_optimizer(optimizer: str
     assert all_finite(peer.state.weights)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS)
 async def test_running_out_of_memory_in_exchanges_only_postpones_them(tmp_path: Path, codec: Any) -> None:
     def allocate(name: str) -> None:
@@ -340,7 +337,6 @@ async def test_running_out_of_memory_in_exchanges_only_postpones_them(tmp_path: 
     assert "lost" not in reasons and math.isfinite(swarm.events("ann", "round")[-1]["loss"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("offloaded", [False, True])
 async def test_a_daemon_validates_replaces_its_state_and_recovers_from_nan(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, offloaded: bool
@@ -380,7 +376,6 @@ async def test_a_daemon_validates_replaces_its_state_and_recovers_from_nan(
     assert all_finite(saved_state(swarm, "ben", "best").weights)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["bf16", "fp16"])
 async def test_a_16_bit_base_on_the_device_trains_with_a_float32_base_on_the_cpu(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, dtype: str
@@ -407,7 +402,6 @@ def run_command(line: str) -> str:
     return result.stdout
 
 
-@pytest.mark.slow
 def test_eval_and_doctor(tmp_path: Path) -> None:
     async def train_one_round() -> None:
         await MemorySwarm(tmp_path, RUN).join("ann", rounds=1)
@@ -419,7 +413,6 @@ def test_eval_and_doctor(tmp_path: Path) -> None:
     assert "twin" in run_command(f"doctor --home {home.path}")
 
 
-@pytest.mark.slow
 def test_simulate_and_compare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     write_grid(tmp_path, 16, 'inner = { optimizer = "muon" }\n')
@@ -438,13 +431,11 @@ def run_benchmark_checks(folder: Path, *names: str) -> dict[str, str]:
     return {name: result.status for name, result in results.items()}
 
 
-@pytest.mark.slow
 def test_the_benchmark_passes_on_a_correct_device(tmp_path: Path) -> None:
     names = ("gradient", "adamw", "lordo", "muon", "offloading", "codec", "one-bit", "resuming")
     assert list(run_benchmark_checks(tmp_path, *names).values()) == ["pass"] * 11
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("is_limited", "status"), [(True, "pass"), (False, "fail")])
 def test_the_benchmark_notices_if_the_allocator_has_no_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_limited: bool, status: str
@@ -456,7 +447,6 @@ def test_the_benchmark_notices_if_the_allocator_has_no_limit(
     assert run_benchmark_checks(tmp_path, "running out") == {"running out of memory": status}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("operation", "spoil", "check"),
     [

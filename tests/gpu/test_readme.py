@@ -111,7 +111,8 @@ def test_two_peers_fine_tune_in_float16_on_two_t4s(tmp_path: Path) -> None:
     assert (tmp_path / "my-adapter" / "adapter_config.json").exists()
 
 
-@pytest.mark.serial  # The emulated cards need a core each to finish within the timeout of a check.
+@pytest.mark.realtime
+@pytest.mark.release  # The emulated cards need a core each to finish within the timeout of a check.
 def test_the_benchmark_finds_no_wrong_result_on_two_t4s(tmp_path: Path) -> None:
     # One check fills the card, whose memory is really RAM.
     with shell_on(replace(MACHINES["two-t4"], total_memory=2 * GIB), tmp_path) as shell:

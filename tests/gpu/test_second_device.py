@@ -34,22 +34,12 @@ def run_tests(*arguments: str) -> None:
     assert subprocess.run(command, cwd=ROOT, timeout=DEADLINE_S, check=False).returncode == 0
 
 
-def test_steps_deltas_and_evaluation_run_on_a_second_device() -> None:
-    run_tests("tests/gpu/on_twin.py", "-m", "not slow")
-
-
-@pytest.mark.long
-def test_daemons_and_commands_run_and_recover_on_a_second_device() -> None:
-    run_tests("tests/gpu/on_twin.py", "-m", "slow")
+def test_steps_deltas_daemons_and_commands_run_on_a_second_device() -> None:
+    run_tests("tests/gpu/on_twin.py")
 
 
 def test_a_peer_fits_the_memory_that_desktops_games_and_other_peers_leave() -> None:
-    run_tests("tests/gpu/memory.py", "-k", "not of_a_preset or gpt-125m-8")
-
-
-@pytest.mark.long
-def test_every_preset_fits_every_card() -> None:
-    run_tests("tests/gpu/memory.py", "-k", "of_a_preset")
+    run_tests("tests/gpu/memory.py")
 
 
 def test_running_out_of_memory_at_any_allocation_leaves_the_old_or_the_new_state() -> None:

@@ -55,12 +55,11 @@ HONEST_SEEDS = range(300)
 DISHONEST_SEEDS = range(FIRST_DISHONEST_SEED, FIRST_DISHONEST_SEED + 36)
 AUXILIARY_SEEDS = range(FIRST_AUXILIARY_SEED, FIRST_AUXILIARY_SEED + 40)
 
+SLOW_SEEDS = [*HONEST_SEEDS[:30], 111, 135, *DISHONEST_SEEDS[:8], *AUXILIARY_SEEDS[:8], *NETWORK_SEEDS[:3]]
+"""A sample of each range. Fixed seeds rarely find anything new, so `python -m tests.histories` runs the bulk."""
+
 LARGE_SEEDS = [FIRST_LARGE_SEED + each for each in (0, 4, 5, 2, 11)]
 """Two partitions, a rollback, intruders, and the loss of a third of the swarm."""
-
-SLOW_SEEDS = {*HONEST_SEEDS[:100], 111, 135, *DISHONEST_SEEDS[:18], *AUXILIARY_SEEDS[:20], *LARGE_SEEDS[1:3]}
-SLOW_SEEDS |= {*NETWORK_SEEDS[:3]}
-"""The seeds that CI runs for every change. It runs the others on its schedule."""
 
 MIN_APPLIED = {
     "reported_models_are_equal": 11,
@@ -105,15 +104,11 @@ def examine(seed: int) -> tuple[list[Violation], set[str]]:
 def tier(seed: int) -> list[pytest.MarkDecorator]:
     if seed in FAST_SEEDS:
         return []
-    return [pytest.mark.slow if seed in SLOW_SEEDS else pytest.mark.long]
+    return [pytest.mark.release if seed in LARGE_SEEDS else pytest.mark.slow]
 
 
 @pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(each, marks=tier(each))
-        for each in (*LARGE_SEEDS, *HONEST_SEEDS, *NETWORK_SEEDS[:10], *DISHONEST_SEEDS, *AUXILIARY_SEEDS)
-    ],
+    "seed", [pytest.param(each, marks=tier(each)) for each in sorted({*FAST_SEEDS, *SLOW_SEEDS, *LARGE_SEEDS})]
 )
 def test_the_invariants_hold(seed: int) -> None:
     violations, applied = examine(seed)
@@ -370,7 +365,7 @@ def test_each_invariant_applies_often_enough() -> None:
     assert {name: applied[name] for name in names if applied[name] < MIN_APPLIED[name]} == {}
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("mutation", MUTATIONS + DISHONEST_MUTATIONS, ids=lambda mutation: mutation.__name__)
 def test_the_ordinary_seeds_find_a_bug_that_is_put_back(mutation: Mutation) -> None:
     seeds = DISHONEST_SEEDS if mutation in DISHONEST_MUTATIONS else HONEST_SEEDS

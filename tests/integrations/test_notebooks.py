@@ -66,6 +66,7 @@ def execute_example(name: str, folder: Path, **parameters: Any) -> list[Any]:
     return outputs
 
 
+@pytest.mark.release
 def test_the_benchmark_notebook_passes_and_trains_a_swarm(processes: Processes) -> None:
     run = ["--model", "gpt-nano", "--tokens", "40k"]
     outputs = execute_example("benchmark.ipynb", processes.folder, DEVICES=["cpu", "cpu"], RUN=run)

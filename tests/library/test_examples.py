@@ -1,7 +1,6 @@
-"""The examples as real processes: one peer joins late and starts slowly, and the other is killed and resumed."""
+"""The examples as real processes. tests/integrations covers the restarts of the frameworks."""
 
 import json
-import math
 import re
 import subprocess
 import sys
@@ -13,6 +12,7 @@ from safetensors.torch import load_file
 
 from peer import ExchangeConfig
 from peer.system.files import write_atomically
+from tests.support import fork_server
 from tests.support.memory_swarm import CORPUS
 from tests.support.process_swarm import DEADLINE_S, PEER, Processes
 from tests.support.tiny_llama import save_tiny_llama
@@ -28,7 +28,7 @@ LONG_RUN = "1000"
 def prepare(processes: Processes, example: str, *names: str) -> None:
     """Start a process for each name, and wait until all have imported what the example needs."""
     processes.command = [sys.executable, "-P", RUNNER, EXAMPLES / example]
-    processes.step_s = 0.02
+    processes.step_s = 0.05
     for name in names:
         processes.start(name, processes.folder / name)
     processes.until(lambda: all((processes.folder / f"{name}.ready").exists() for name in names))
@@ -83,19 +83,21 @@ def test_every_example_is_tested_and_short() -> None:
 @pytest.mark.realtime
 def test_nanogpt_finishes_if_a_peer_dies_and_does_not_retrain_it(processes: Processes, tmp_path: Path) -> None:
     processes.command = [sys.executable, EXAMPLES / "nanogpt.py"]
-    options = ["--peers", "2", "--steps", "100", "--home", str(tmp_path / "ann")]
+    options = ["--peers", "3", "--steps", "150", "--home", str(tmp_path / "ann")]
     first = processes.start("ann", *options)
-    processes.until(lambda: processes.events("ann/peer-1", "round"))
-    (second,) = (each for each in psutil.Process(first.pid).children() if "--link" in each.cmdline())
-    second.kill()
-    (loss,) = final_figures(processes, r"validation loss: ([\d.]+)", "ann")
-    assert loss < math.log(65)  # the loss of guessing
+    processes.until(lambda: processes.events("ann/peer-2", "round"))
+    (third,) = (each for each in psutil.Process(first.pid).children() if each.cmdline()[-1].endswith("peer-2"))
+    third.kill()
+    processes.until(lambda: first.poll() == 0)
+    one, other = map(float, re.findall(r"validation loss: ([\d.]+)", processes.log("ann")))
+    assert one == pytest.approx(other, abs=0.01) and one < 3.3  # the entropy of single characters
     assert "1 of the other peers" in processes.log("ann")
 
-    again = subprocess.run([*processes.command, *options], capture_output=True, text=True, timeout=DEADLINE_S)
+    rounds = processes.events("ann/peer-2", "round")
+    again = fork_server.run([*processes.command, *options], DEADLINE_S)
     assert again.returncode == 0, again.stderr
-    assert again.stdout == f"validation loss: {loss:.3f}\n"
-    assert sum(each["steps"] for each in processes.events("ann/peer-1", "round")) < 100
+    assert again.stdout in (f"validation loss: {each:.3f}\n" for each in (one, other))
+    assert processes.events("ann/peer-2", "round") == rounds
 
 
 @pytest.mark.realtime
@@ -108,31 +110,44 @@ def test_nanogpt_leaves_no_peer_behind_if_the_first_one_fails(tmp_path: Path) ->
 
 
 @pytest.mark.realtime
-def test_nanogpt_stops_all_peers_if_one_cannot_start_and_otherwise_trains_one_model(tmp_path: Path) -> None:
+def test_nanogpt_stops_all_peers_if_one_cannot_start(tmp_path: Path) -> None:
     (home := tmp_path / "ann").mkdir()
-    (obstacle := home / "peer-2").touch()
-    command = [sys.executable, str(EXAMPLES / "nanogpt.py"), "--peers", "3", "--steps", "200", "--home", str(home)]
+    (home / "peer-2").touch()
+    command = [sys.executable, str(EXAMPLES / "nanogpt.py"), "--peers", "3", "--home", str(home)]
     # The peers inherit the pipes, so this returns only once all of them have exited.
     failed = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
     assert failed.returncode == 1
     assert "a peer has failed to start" in failed.stderr
     assert "validation loss" not in failed.stdout
 
-    obstacle.unlink()
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
-    assert ended.returncode == 0, ended.stderr
-    losses = [float(each) for each in re.findall(r"validation loss: ([\d.]+)", ended.stdout)]
-    assert len(losses) == 3 and max(losses) - min(losses) <= 0.01
-    assert max(losses) < 3.3  # the entropy of single characters
+
+def check_final_models(processes: Processes, first: str) -> None:
+    """End the runs. The process `first` and Ben must have one model, which is better than that of the lone peer."""
+    end_runs(processes, 8, "ann", "alone")
+    ann, ben, alone = final_figures(processes, r"test loss: ([\d.]+)", first, "ben", "alone")
+    one, other = (load_file(processes.folder / f"{name}.safetensors")["weights"] for name in (first, "ben"))
+    assert (one - other).norm() < 0.01 * one.norm()
+    assert ann == pytest.approx(ben, rel=0.02)
+    assert max(ann, ben) < alone
+    assert "too slow" not in processes.log("ben") and "learning rate itself" not in processes.log("ben")
 
 
 @pytest.mark.realtime
-@pytest.mark.parametrize("example", [*DIGITS, *TEXTS])
-def test_a_slow_starter_and_a_killed_peer_end_on_one_model_that_beats_a_single_peer(
-    processes: Processes, tmp_path: Path, example: str
-) -> None:
-    first, second = split_data(example, tmp_path)
-    prepare(processes, example, "ann", "ben", "resumed", "alone")
+@pytest.mark.parametrize("example", [*DIGITS[1:], *TEXTS])
+def test_two_peers_end_on_one_model_that_beats_a_single_peer(processes: Processes, example: str) -> None:
+    first, second = split_data(example, processes.folder)
+    prepare(processes, example, "ann", "ben", "alone")
+    for name in ("ann", "alone"):
+        begin(processes, name, name, *first, "--rounds", LONG_RUN)
+    begin(processes, "ben", "ben", *second, "--link", read_link(processes))
+    processes.until(lambda: processes.events("ben", "exchange") and processes.events("alone", "start"))
+    check_final_models(processes, "ann")
+
+
+@pytest.mark.realtime
+def test_a_slow_starter_and_a_killed_peer_end_on_that_model_too(processes: Processes, tmp_path: Path) -> None:
+    first, second = split_data(DIGITS[0], tmp_path)
+    prepare(processes, DIGITS[0], "ann", "ben", "resumed", "alone")
     first += ["--rounds", LONG_RUN]
     begin(processes, "ann", "ann", *first)
     link = read_link(processes)
@@ -151,17 +166,8 @@ def test_a_slow_starter_and_a_killed_peer_end_on_one_model_that_beats_a_single_p
     exchanges = len(processes.events("ann", "exchange"))
     begin(processes, "resumed", "ann", *first)
     processes.until(lambda: len(processes.events("ann", "exchange")) > exchanges)
-    end_runs(processes, 10, "ann", "alone")
-
-    ann, ben, alone = final_figures(processes, r"test loss: ([\d.]+)", "resumed", "ben", "alone")
-    one, other = (load_file(tmp_path / f"{name}.safetensors")["weights"] for name in ("resumed", "ben"))
-    distance = float((one - other).norm() / one.norm())
-    print(f"{example}: losses {ann} and {ben}, alone {alone}; relative distance {distance:.1e}")
-    assert distance < 0.01
-    assert ann == pytest.approx(ben, rel=0.02)
-    assert max(ann, ben) < alone
+    check_final_models(processes, "resumed")
     assert "resuming at round" in processes.log("resumed")
-    assert "too slow" not in processes.log("ben") and "learning rate itself" not in processes.log("ben")
 
 
 @pytest.mark.realtime

@@ -258,7 +258,7 @@ def test_one_that_is_added_later_takes_what_the_first_cannot_carry(tmp_path: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [2, 3, pytest.param(30, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [2, 3, 30])
 def test_one_that_is_not_needed_stays_as_current_as_a_member_and_leaves_the_rest_to_the_first(
     tmp_path: Path, count: int
 ) -> None:
@@ -340,7 +340,7 @@ def test_it_takes_on_no_more_than_its_cpu_allows(tmp_path: Path) -> None:
     [
         pytest.param(2, marks=pytest.mark.slow),
         pytest.param(3, marks=pytest.mark.slow),
-        pytest.param(30, marks=pytest.mark.long),
+        30,
     ],
 )
 def test_one_that_is_short_of_upload_slows_nobody_down_and_says_so(tmp_path: Path, count: int) -> None:
@@ -450,7 +450,7 @@ def test_it_serves_the_final_adapter_of_a_run_whose_base_model_it_lacks(tmp_path
     play(tmp_path, scenario, run=replace(RUN, rounds=3), sweep_s=4.0)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_128_peers_have_many_exchanges_open_without_overshooting(tmp_path: Path) -> None:
     async def scenario(swarm: AuxiliarySwarm) -> None:
         members = swarm.start_members(128)

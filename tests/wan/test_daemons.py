@@ -62,7 +62,7 @@ def test_a_saturated_uplink_loses_no_heartbeats_and_no_exchange(tmp_path: Path) 
         assert all(event["outcome"] != "failed" for event in skips), json.dumps(skips)
 
 
-@pytest.mark.serial  # A machine that is short of CPU time sends in bursts.
+@pytest.mark.release  # A machine that is short of CPU time sends in bursts.
 def test_a_peer_uses_an_idle_uplink_and_makes_way_for_its_household(tmp_path: Path) -> None:
     row = upload.measure_scenario(upload.SCENARIOS["5 Mbit/s"], tmp_path / "swarm")
     # The margins allow for the noise of a single run. A fixed half, sent in bursts, fails each of the first three.

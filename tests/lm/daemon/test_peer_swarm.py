@@ -25,6 +25,7 @@ def report(swarm: Processes) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.release  # For every change, CI runs this swarm by `make swarm`.
 def test_the_default_swarm_learns_english_words(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     done = run_peer("swarm")

@@ -33,7 +33,8 @@ def test_a_kill_excuses_only_exchanges_that_the_daemon_had_no_time_to_complete(t
     assert member.was_killed_near(time_s, margin_s=15) == is_excused
 
 
-@pytest.mark.serial  # Beside the containers, a daemon starts so slowly that it would count as hung.
+@pytest.mark.realtime
+@pytest.mark.release  # On a busy machine, a daemon starts so slowly that it would count as hung.
 def test_with_faults_no_exchange_is_half_applied_and_no_daemon_hangs_or_exits(emulation: None) -> None:
     command = [sys.executable, str(STORM), "--peers", "4", "--minutes", "1.5", "--every", "6", "--no-calm", "--json"]
     ended = subprocess.run(command, capture_output=True, text=True, check=False)

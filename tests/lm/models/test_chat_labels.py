@@ -108,7 +108,7 @@ def test_the_last_answer_follows_the_prompt_of_inference_and_lost_reasoning_is_r
     assert ours.omitted == omitted
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_no_published_template_is_mislabeled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("transformers.utils.chat_template_utils.datetime", FixedDate)
     outcomes = Counter[str]()

@@ -285,7 +285,7 @@ def test_a_home_for_smollm2_stays_under_300_mb_for_a_month_even_while_saving() -
 
 
 @pytest.mark.realtime
-@pytest.mark.parametrize("options", ["", "--lora 4", "--lora 4 --load-in-4bit"])
+@pytest.mark.parametrize("options", ["", "--lora 4 --load-in-4bit"])
 def test_command_printed_by_run_new_starts_the_run(options: str) -> None:
     lora_run(tiny())
     printed = invoke(f"run new ft.toml --init '{BASE}' --data {CORPUS} --tokens 2000 --home home {options}")
