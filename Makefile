@@ -69,14 +69,14 @@ test-all: lint
 		$(MAKE) --no-print-directory -j 1 -k test-all-virtual test-all-realtime
 
 test-all-virtual: $(VENV)/installed-dev
-	$(PYTEST) -n 2 --dist worksteal -m 'not realtime and not release' --hypothesis-profile=full
+	$(PYTEST) -n 2 --dist worksteal -m 'not realtime and not release'
 
 test-all-realtime: $(VENV)/installed-dev
 	$(PYTEST) -n 4 --dist loadgroup -m 'realtime and not release'
 
-# The benchmarks and the largest swarms. Those in real time need an idle machine.
+# The largest swarms, the property tests with fresh examples, and the benchmarks, which need an idle machine.
 test-release: $(VENV)/installed-dev
-	$(PYTEST) -n 2 --dist worksteal -m 'release and not realtime'
+	$(PYTEST) -n 2 --dist worksteal -m '(release or hypothesis) and not realtime' --hypothesis-profile=full
 	$(PYTEST) -m 'release and realtime'
 
 lint: $(VENV)/installed-dev

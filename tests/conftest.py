@@ -45,8 +45,8 @@ for number in (signal.SIGHUP, signal.SIGINT):  # ignored under nohup and in back
     if signal.getsignal(number) == signal.SIG_IGN:
         # Unlike SIG_IGN, subprocesses do not inherit a handler.
         signal.signal(number, signal.default_int_handler if number == signal.SIGINT else lambda *_: None)
-settings.register_profile("quick", deadline=None, max_examples=25)
-settings.register_profile("full", deadline=None, max_examples=100)
+settings.register_profile("quick", deadline=None, max_examples=25, derandomize=True)
+settings.register_profile("full", deadline=None, max_examples=100, derandomize=False)
 settings.load_profile("quick")
 
 
@@ -58,6 +58,13 @@ def tmp_path(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
             yield Path(folder)
     else:
         yield tmp_path
+
+
+@pytest.fixture(autouse=True, scope="module")
+def frozen_heap() -> None:
+    """Hide the objects of earlier modules from the garbage collector, whose scans would otherwise take a second."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

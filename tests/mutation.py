@@ -3,9 +3,9 @@
     python -m tests.mutation                  all sampled mutants
     python -m tests.mutation 3 17 --quick     two of them, with only the tests of their own modules
 
-The sources are not modified. Each mutant runs in a fork of this process, which has already imported torch, and stops at
-the first failure. The libraries for mutation testing either start a process per mutant or skip decorated definitions,
-such as properties and data classes.
+The sources are not modified. Each mutant runs in a fork of this process, which has imported the large libraries, and
+stops at the first failure. The libraries for mutation testing either start a process per mutant or skip decorated
+definitions, such as properties and data classes.
 """
 
 import argparse
@@ -15,6 +15,7 @@ import random
 import signal
 import sys
 from collections.abc import Iterator
+from importlib import import_module
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import CodeType
@@ -24,9 +25,11 @@ from unittest.mock import patch
 import pytest
 import torch
 
+from tests.support.fork_server import LIBRARIES
+
 ROOT = Path(__file__).parents[1]
-CPU_S, MAX_CPU_S = 100, 900
-"""A mutant that uses more CPU time on its own tests, or on all others, is in an endless loop and counts as caught."""
+CPU_S = 300
+"""A mutant that uses more CPU time in a single test is in an endless loop, and counts as caught."""
 
 
 class Target(NamedTuple):
@@ -113,6 +116,13 @@ def sample_mutants(target: Target, seed: int) -> list[Mutant]:
     return sorted(random.Random(seed).sample(sorted(found), target.mutants))
 
 
+class CpuLimit:
+    """A plugin of pytest that kills the process once a test has used `CPU_S`."""
+
+    def pytest_runtest_setup(self) -> None:
+        signal.setitimer(signal.ITIMER_PROF, CPU_S)
+
+
 def survives(mutant: Mutant, tests: str) -> bool:
     """Return whether the tests in some files or folders pass with a mutant."""
     if pid := os.fork():
@@ -123,11 +133,11 @@ def survives(mutant: Mutant, tests: str) -> bool:
         is_target = Path(loader.path) == ROOT / "peer" / mutant.target.path
         return compile(mutant.source, loader.path, "exec") if is_target else real(loader, name)
 
-    signal.setitimer(signal.ITIMER_PROF, CPU_S if tests == mutant.target.tests else MAX_CPU_S)
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
     with patch.object(SourceFileLoader, "get_code", get_code):
         paths = [str(ROOT / "tests" / each) for each in tests.split()]
-        os._exit(pytest.main(["-x", "-m", "not release and not realtime", "-p", "no:cacheprovider", *paths]))
+        options = ["-x", "-m", "not release and not realtime", "-p", "no:cacheprovider"]
+        os._exit(pytest.main([*options, *paths], [CpuLimit()]))
 
 
 def main() -> None:
@@ -138,6 +148,9 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="run only the tests of the changed module")
     options = parser.parse_args()
     torch.set_num_threads(1)
+    os.environ["HF_HUB_OFFLINE"] = "1"  # These libraries read it before tests/conftest.py can set it.
+    for name in LIBRARIES:
+        import_module(name)
     mutants = [mutant for target in TARGETS for mutant in sample_mutants(target, options.seed)]
     for target in {mutants[number].target for number in options.numbers} or TARGETS:
         unchanged = Mutant(target, 0, "", "", (ROOT / "peer" / target.path).read_text())

@@ -116,7 +116,6 @@ async def test_deltas_are_freed_without_the_garbage_collector(tmp_path: Path) ->
             await until(lambda: ann.averager.counts.exchanges == ben.averager.counts.exchanges == 4)
             await until(lambda: not any(type(each) is Delta for each in gc.get_objects()))
     finally:
-        gc.unfreeze()
         gc.enable()
 
 

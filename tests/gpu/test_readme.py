@@ -49,7 +49,7 @@ def section(heading: str) -> list[Step]:
 @contextmanager
 def shell_on(machine: str | Machine, folder: Path) -> Iterator[Shell]:
     """Yield a shell whose commands must compute on the device, without a race and without spilling."""
-    (folder / "tiny.toml").write_text(replace(tiny(optimizer="muon"), inner_steps=20, rounds=1000).to_toml())
+    (folder / "tiny.toml").write_text(replace(tiny(optimizer="muon"), inner_steps=8, rounds=1000).to_toml())
     with closing(Shell(folder)) as shell:
         shell.environment |= environment(machine, folder)
         shell.environment |= {"HOME": str(folder), "HF_ASSETS_CACHE": str(folder / "assets")}
@@ -72,6 +72,7 @@ def test_three_peers_on_a_card_with_a_desktop_end_on_one_model(tmp_path: Path) -
     with shell_on("desktop", tmp_path) as shell:
         output = run_section(shell, "Install", {"peer swarm": "peer swarm --run tiny.toml --rounds 4 --home demo"})
         assert MACHINES["desktop"].name in output
+        assert (tmp_path / "twin.log").read_text().count("computed") == 4  # three peers, and the evaluation
         for home in ("demo/peer-1", "demo/peer-2", "demo/peer-3"):
             assert not shell.events(home, "pause")
             assert shell.events(home, "exchange")

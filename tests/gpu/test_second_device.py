@@ -1,16 +1,13 @@
 """Executes the GPU code paths in child processes, on the device of tests/support/second_device."""
 
-import json
 import subprocess
 import sys
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from tests.support.memory_swarm import real_time_run
-from tests.support.process_swarm import DEADLINE_S, run_peer
+from tests.support.process_swarm import DEADLINE_S
 from tests.support.second_device.machines import environment
 
 pytestmark = pytest.mark.slow
@@ -44,11 +41,3 @@ def test_a_peer_fits_the_memory_that_desktops_games_and_other_peers_leave() -> N
 
 def test_running_out_of_memory_at_any_allocation_leaves_the_old_or_the_new_state() -> None:
     run_tests("tests/gpu/out_of_memory.py")
-
-
-@pytest.mark.realtime
-def test_a_local_swarm_trains_and_is_evaluated_on_a_second_device(tmp_path: Path, device_log: Path) -> None:
-    (tmp_path / "run.toml").write_text(replace(real_time_run(), rounds=4).to_toml())
-    report = json.loads(run_peer("swarm", "--peers", "2", "--run", tmp_path / "run.toml", "--json").stdout)
-    assert report["average"] < report["start"]
-    assert device_log.read_text().count("computed") == 3  # two `peer join`, and the evaluation

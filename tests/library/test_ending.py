@@ -1,6 +1,7 @@
 """However a script pauses or ends its loop, the run ends on one model, or the peers say that it did not."""
 
 import asyncio
+import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -19,7 +20,6 @@ from peer.statesync.download import Download
 from peer.statesync.state_file import StateFile
 from peer.swarm import EXIT_TIMEOUT_S
 from peer.system import runtime
-from tests.support import fork_server
 from tests.support.memory_swarm import MemorySwarm
 from tests.support.messages import collect_messages
 from tests.support.process_swarm import DEADLINE_S
@@ -352,7 +352,8 @@ for x in torch.utils.data.DataLoader(torch.ones(3, 2), num_workers=1):
 def test_a_flat_script_saves_its_progress_when_it_exits(tmp_path: Path, ending: str, status: int) -> None:
     command = [sys.executable, "-c", FLAT_SCRIPT + ending, str(tmp_path)]
     root = Path(__file__).parents[2]
-    done = fork_server.run(command, DEADLINE_S, cwd=root)
+    # A forked program would skip the teardown of the interpreter.
+    done = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=DEADLINE_S)
     assert (done.returncode, done.stderr.count("Traceback")) == (status, status == 1), done.stderr
     assert checkpoint_list.select(tmp_path, "latest").step == 3
 

@@ -335,14 +335,8 @@ def test_it_takes_on_no_more_than_its_cpu_allows(tmp_path: Path) -> None:
     assert 2 < limited < 0.6 * unlimited  # An open exchange may also be waiting for the network.
 
 
-@pytest.mark.parametrize(
-    "count",
-    [
-        pytest.param(2, marks=pytest.mark.slow),
-        pytest.param(3, marks=pytest.mark.slow),
-        30,
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [2, 3, pytest.param(30, marks=pytest.mark.release)])
 def test_one_that_is_short_of_upload_slows_nobody_down_and_says_so(tmp_path: Path, count: int) -> None:
     def start_unequal_members(swarm: AuxiliarySwarm) -> list[str]:
         members = []

@@ -144,7 +144,7 @@ class DividedSwarm(MemorySwarm):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("codec", ["modulo", "none"])
+@pytest.mark.parametrize("codec", ["modulo", pytest.param("none", marks=pytest.mark.release)])
 async def test_partitioned_halves_merge_without_losing_progress(
     tmp_path: Path, codec: Literal["modulo", "none"]
 ) -> None:

@@ -130,7 +130,7 @@ def build_next_release(folder: Path) -> list[str | Path]:
         path = folder / "peer" / name
         assert old in path.read_text()
         path.write_text(path.read_text().replace(old, new))
-    return [sys.executable, shutil.copy(PEER, folder / "main.py")]
+    return [sys.executable, "-c", f"import sys; sys.path.insert(0, {str(folder)!r})\n{PEER.read_text()}"]
 
 
 @pytest.fixture(scope="module")

@@ -25,18 +25,14 @@ from pathlib import Path
 from typing import IO, Any
 
 PEER = Path(sys.executable).with_name("peer")
-PRELOADED = (
+LIBRARIES = (
     "torch._dynamo",
     "transformers.models.auto.modeling_auto",
     "transformers.models.auto.tokenization_auto",
     "transformers.models.gpt2.modeling_gpt2",
     "peft",
-    "peer.cli.join",
-    "peer.cli.main",
-    "peer.lm.daemon.daemon",
-    "peer.net.network",
-    "peer.optimizer",
 )
+PRELOADED = (*LIBRARIES, "peer.cli.join", "peer.cli.main", "peer.lm.daemon.daemon", "peer.optimizer")
 READ_AT_IMPORT = ("HOME", "HF_", "XDG_", "PYTHON", "OMP_", "CUDA_", "TORCHDYNAMO_", "TWIN_")
 """Prefixes of the environment variables that the server may have read. Other values need another server."""
 

@@ -22,7 +22,7 @@ MIN_CASES = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", MIN_CASES)
+@pytest.mark.parametrize("seed", [0, 7, 12, 14, 1002, pytest.param(1008, marks=pytest.mark.release)])
 def test_a_week_loses_no_work(seed: int) -> None:
     week = generate(seed)
     result = judge(run_week(week))
@@ -94,7 +94,7 @@ def test_a_peer_that_sees_the_dht_but_cannot_exchange_is_not_credited_with_the_w
     [
         pytest.param(2, "suspend", 1, True, id="two laptops wake together"),
         pytest.param(12, "pause", 2, True, id="twelve resume after the night shift has left", marks=pytest.mark.slow),
-        pytest.param(27, "pause", 3, False, id="three of thirty train through the night", marks=pytest.mark.slow),
+        pytest.param(27, "pause", 3, False, id="three of thirty train through the night", marks=pytest.mark.release),
     ],
 )
 def test_all_continue_from_the_work_of_the_night(
