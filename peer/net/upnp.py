@@ -2,7 +2,8 @@
 
 import asyncio
 import logging
-from contextlib import suppress
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
 from typing import Any
 
 from aiohttp import ClientRequest, ClientSession, TCPConnector
@@ -12,12 +13,17 @@ from async_upnp_client.client_factory import UpnpFactory
 from async_upnp_client.const import HttpRequest, HttpResponse
 from async_upnp_client.exceptions import UpnpActionError
 from async_upnp_client.profiles.igd import IgdDevice
+from async_upnp_client.search import SsdpSearchListener
+from async_upnp_client.utils import CaseInsensitiveDict
 
 from peer.errors import Unreachable, printable
 from peer.net.addresses import Zone, zone_of
 from peer.net.ports import find_free_port
 
-SEARCH_S = 3
+SEARCHES = 3
+ANSWER_S = 1
+"""The time within which a router is asked to answer a search."""
+
 TIMEOUT_S = 10.0
 LEASE_S, PERMANENT = 3600, 0
 DESCRIPTION = "peerloom"
@@ -140,11 +146,32 @@ class PortMapping:
 async def _find_router(host: str) -> UpnpService:
     """Return the service that maps ports, of the first router that answers on the network of the address `host`."""
     logging.getLogger("async_upnp_client").setLevel(logging.CRITICAL)
-    for found in await IgdDevice.async_search((host, 0), SEARCH_S):
-        device = await UpnpFactory(LanRequester(), non_strict=True).async_create_device(found["location"])
-        for service in (each for kind in SERVICES for each in device.all_services if kind in each.service_type):
-            return service
+    async with aclosing(_search(host)) as locations:
+        async for location in locations:
+            device = await UpnpFactory(LanRequester(), non_strict=True).async_create_device(location)
+            for service in (each for kind in SERVICES for each in device.all_services if kind in each.service_type):
+                return service
     raise Unreachable("no router offers UPnP, which may be disabled in its settings")
+
+
+async def _search(host: str) -> AsyncGenerator[str]:
+    """Yield the URLs that routers answer with. The search is repeated, because multicast packets get lost."""
+    locations: dict[str, None] = {}
+
+    def collect(answer: CaseInsensitiveDict) -> None:
+        if answer.get("st") in IgdDevice.DEVICE_TYPES and "location" in answer:
+            locations[answer["location"]] = None
+
+    listener = SsdpSearchListener(callback=collect, source=(host, 0), timeout=ANSWER_S)
+    await listener.async_start()
+    try:
+        for _ in range(SEARCHES):
+            listener.async_search()
+            await asyncio.sleep(ANSWER_S)
+            for location in list(locations):
+                yield location
+    finally:
+        listener.async_stop()
 
 
 async def _delete(router: UpnpService, port: int) -> None:

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from peer.net import upnp
 from peer.net.upnp import PortMapping
 from tests.support.messages import collect_messages
 from tests.wan.miniupnpd import ALLOWED_PORTS, Backend, Miniupnpd
@@ -43,10 +42,9 @@ class Household:
 
 
 @pytest.fixture
-def household(monkeypatch: pytest.MonkeyPatch) -> Iterator[Household]:
+def household() -> Iterator[Household]:
     if missing := missing_requirement():
         pytest.skip(missing)
-    monkeypatch.setattr(upnp, "SEARCH_S", 1)
     with NatTopology() as internet:
         yield Household(internet)
 
@@ -64,6 +62,15 @@ def test_a_stranger_connects_until_the_mapping_is_removed(
         assert household.is_open()
     household.run(mapping.remove())
     assert not household.is_open() and not router.ports()
+
+
+def test_the_router_is_found_although_a_search_is_lost(household: Household, tmp_path: Path) -> None:
+    Miniupnpd(household.host, tmp_path, "iptables")
+    assert household.host.router is not None
+    every_second_search = "chain input { type filter hook input priority -9; udp dport 1900 numgen inc mod 2 0 drop; }"
+    household.host.router.run("nft -f -", stdin=f"table ip lossy {{\n{every_second_search}\n}}\n")
+    mapping = PortMapping(PORT)
+    assert household.run(mapping.renew(HOST_ADDRESS)), mapping.error
 
 
 def test_the_permanent_mappings_of_killed_peers_are_removed(household: Household, tmp_path: Path) -> None:
