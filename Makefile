@@ -1,7 +1,7 @@
 # make swarm     install into .venv, then train a small model with three peers on this machine
 # make install   install only; after `git pull`, this completes an upgrade
 # make test      check formatting, lint and types, and run the fast tests
-# make test-all  also run the slow tests: real processes, containers, the README and the tutorial
+# make test-all  also run the slow tests: real processes, the README and the tutorial
 # make site      build the documentation into build/site, and check its links
 # make docs      regenerate the reference pages, and the tables and charts of results
 # make wire      regenerate peer/net/wire/ from proto/
@@ -74,7 +74,7 @@ test-all-virtual: $(VENV)/installed-dev
 test-all-realtime: $(VENV)/installed-dev
 	$(PYTEST) -n 4 --dist loadgroup -m 'realtime and not release'
 
-# The largest swarms, the property tests with fresh examples, and the benchmarks, which need an idle machine.
+# The largest swarms and fresh examples for the property tests; then benchmarks, real models and containers, one by one.
 test-release: $(VENV)/installed-dev
 	$(PYTEST) -n 2 --dist worksteal -m '(release or hypothesis) and not realtime' --hypothesis-profile=full
 	$(PYTEST) -m 'release and realtime'

@@ -109,8 +109,9 @@ LONGEST = (
     "test_runbook",
     "slurm/test_recipe",
     "test_leaks",
-    "test_peer_swarm",
-    "test_tutorial",
+    "tests/gpu/",
+    "test_notebooks",
+    "test_suspend",
     "test_examples",
 )
 

@@ -121,6 +121,7 @@ def test_documented_cpu_memory_matches_the_benchmark() -> None:
     assert [[cell.strip("`") for cell in row] for row in rows("models.md", "How much RAM a model needs")] == computed
 
 
+@pytest.mark.release
 @pytest.mark.realtime
 def test_checkpoints_stay_within_their_memory_bound_and_loading_copies_nothing() -> None:
     ended = run("state", "--part=checkpoint", "--millions=20", "--repeats=1", "--step-seconds=0.1", "--json")

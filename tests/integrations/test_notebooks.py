@@ -91,7 +91,8 @@ def test_the_join_notebook_fine_tunes_and_exports_an_adapter(
     folder = processes.folder
     base = save_tiny_llama(folder / "base")
     local = ["--init", str(base), "--data", str(CORPUS), "--listen", "127.0.0.1", "--no-lan", "--device", "cpu"]
-    processes.start("ann", "join", *local, "--lora", "2", "--peers", "2", "--home", folder / "ann")
+    run = ["--lora", "2", "--peers", "2", "--tokens", "10000"]
+    processes.start("ann", "join", *local, *run, "--home", folder / "ann")
     processes.until(lambda: processes.events("ann", "start"))
     secrets = {"PEERLOOM_LINK": processes.events("ann", "start")[0]["link"]}
     (folder / "kaggle_secrets.py").write_text(KAGGLE_SECRETS.format(secrets=secrets))

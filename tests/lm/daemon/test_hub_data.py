@@ -186,6 +186,7 @@ def default_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Home:
 
 
 @pytest.mark.realtime
+@pytest.mark.release
 def test_default_join_command_streams_fineweb_edu(hub: FakeHub, default_home: Home, processes: Processes) -> None:
     hub.limited = {1}
     processes.start("ann", "join", "--model", "gpt-125m")

@@ -45,7 +45,7 @@ from tests.lm.join_command import start
 from tests.lm.local_training import LocalPeer, assert_equal, sequences, tiny
 from tests.lm.trained_home import invoke, save_home
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
-from tests.support.process_swarm import Processes, run_peer
+from tests.support.process_swarm import STEP_S, Processes, run_peer
 
 CONFIG = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "vocab_size": 257}
 CONFIG |= {"num_attention_heads": 2, "num_key_value_heads": 2, "max_position_embeddings": 32}
@@ -302,6 +302,7 @@ def test_a_joiner_of_an_invitation_only_run_gets_the_base_once_invited(
     lora_run(tiny())
     Path("own.txt").write_text(CORPUS.read_text().lower())
     invoke(f"run new ft.toml --init '{BASE}' --lora 4 --data {CORPUS} --duration 15min --invitation-only --home ann")
+    processes.step_s = STEP_S
     processes.start("ann", "join", "--run", "ft.toml", "--init", BASE, "--home", "ann", "--no-lan")
     processes.until(lambda: processes.events("ann", "start"))
     run = Manifest.load(Path("ft.toml"))
@@ -322,6 +323,7 @@ def test_a_joiner_of_an_invitation_only_run_gets_the_base_once_invited(
 
 
 @pytest.mark.realtime
+@pytest.mark.release
 def test_a_real_model_from_the_hub_learns_an_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
     monkeypatch.setenv("HF_HUB_OFFLINE", "0")
