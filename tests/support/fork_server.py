@@ -119,7 +119,7 @@ def start(
         return subprocess.Popen([*enter, *words], stdout=stdout, stderr=stderr, cwd=cwd, env=env, process_group=0)
     env = dict(env or os.environ)
     key = frozenset(each for each in env.items() if each[0].startswith(READ_AT_IMPORT))
-    _servers[key] = _servers.pop(key, None) or _Server(env)
+    _servers[key] = _servers.pop(key) if key in _servers else _Server(env)
     if len(_servers) > MAX_SERVERS:
         _servers.pop(next(iter(_servers))).close()
     request = {"arguments": words[1:], "cwd": str(cwd or Path.cwd()), "env": env, "network": network, "step_s": step_s}
