@@ -83,15 +83,16 @@ def saved_state(swarm: MemorySwarm, peer: str, name: str) -> State:
     return checkpoint.read(checkpoint_list.select(swarm.folder / peer, name).path, swarm.run.run_id).state
 
 
-def test_device_refuses_what_cuda_refuses_and_detects_races(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setenv("TWIN_LOG", str(tmp_path / "log"))
+def test_device_refuses_what_cuda_refuses_and_detects_races(monkeypatch: pytest.MonkeyPatch) -> None:
+    logged: list[str] = []
+    monkeypatch.setattr(GPU, "_log_once", logged.append)
     here, there = torch.ones(4), torch.ones(4, device="twin")
     for wrong in (lambda: there + here, lambda: torch.equal(here, there), there.numpy):
         with pytest.raises((RuntimeError, TypeError), match="twin"):
             wrong()
     with GPU.stream(GPU.Stream()):
         there.sum()
-    assert "race" in (tmp_path / "log").read_text()
+    assert any(each.startswith("race") for each in logged)
 
 
 @pytest.mark.parametrize(
@@ -431,11 +432,13 @@ def run_benchmark_checks(folder: Path, *names: str) -> dict[str, str]:
     return {name: result.status for name, result in results.items()}
 
 
+@pytest.mark.release
 def test_the_benchmark_passes_on_a_correct_device(tmp_path: Path) -> None:
     names = ("gradient", "adamw", "lordo", "muon", "offloading", "codec", "one-bit", "resuming")
     assert list(run_benchmark_checks(tmp_path, *names).values()) == ["pass"] * 11
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("is_limited", "status"), [(True, "pass"), (False, "fail")])
 def test_the_benchmark_notices_if_the_allocator_has_no_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_limited: bool, status: str
@@ -447,6 +450,7 @@ def test_the_benchmark_notices_if_the_allocator_has_no_limit(
     assert run_benchmark_checks(tmp_path, "running out") == {"running out of memory": status}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("operation", "spoil", "check"),
     [

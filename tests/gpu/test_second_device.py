@@ -32,7 +32,12 @@ def run_tests(*arguments: str) -> None:
 
 
 def test_steps_deltas_daemons_and_commands_run_on_a_second_device() -> None:
-    run_tests("tests/gpu/on_twin.py")
+    run_tests("tests/gpu/on_twin.py", "-m", "not release")
+
+
+@pytest.mark.release
+def test_the_checks_of_the_benchmark_tell_a_correct_device_from_a_faulty_one() -> None:
+    run_tests("tests/gpu/on_twin.py", "-m", "release")
 
 
 def test_a_peer_fits_the_memory_that_desktops_games_and_other_peers_leave() -> None:

@@ -258,7 +258,7 @@ def test_one_that_is_added_later_takes_what_the_first_cannot_carry(tmp_path: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [2, 3, 30])
+@pytest.mark.parametrize("count", [2, 3, pytest.param(30, marks=pytest.mark.release)])
 def test_one_that_is_not_needed_stays_as_current_as_a_member_and_leaves_the_rest_to_the_first(
     tmp_path: Path, count: int
 ) -> None:
