@@ -136,7 +136,7 @@ def survives(mutant: Mutant, tests: str) -> bool:
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
     with patch.object(SourceFileLoader, "get_code", get_code):
         paths = [str(ROOT / "tests" / each) for each in tests.split()]
-        options = ["-x", "-m", "not release and not realtime", "-p", "no:cacheprovider"]
+        options = ["-x", "-m", "not release and not realtime", "-p", "no:cacheprovider", "--assert=plain"]
         os._exit(pytest.main([*options, *paths], [CpuLimit()]))
 
 

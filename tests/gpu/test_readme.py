@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from docs import figures
+from peer.lm.manifest import Manifest
 from tests.lm.local_training import tiny
 from tests.support import fork_server
 from tests.support.fork_server import PEER
@@ -70,6 +71,8 @@ def run_section(shell: Shell, heading: str, stand_ins: dict[str, str], suffix: s
 @pytest.mark.realtime
 def test_three_peers_on_a_card_with_a_desktop_end_on_one_model(tmp_path: Path) -> None:
     with shell_on("desktop", tmp_path) as shell:
+        run = Manifest.load(tmp_path / "tiny.toml")  # The emulated card's time depends on the number of batches.
+        (tmp_path / "tiny.toml").write_text(replace(run, data=replace(run.data, batch=64)).to_toml())
         output = run_section(shell, "Install", {"peer swarm": "peer swarm --run tiny.toml --rounds 4 --home demo"})
         assert MACHINES["desktop"].name in output
         assert (tmp_path / "twin.log").read_text().count("computed") == 4  # three peers, and the evaluation

@@ -12,14 +12,13 @@ from pathlib import Path
 from peer.replica.checkpoints import checkpoint_list
 from tests.support import fork_server
 from tests.support.fork_server import PEER
-from tests.support.process_swarm import STEP_S, Processes
+from tests.support.process_swarm import DEADLINE_S, STEP_S, Processes
 
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"peerloom:\w+…?")
 FILE = re.compile(r"# ([\w./-]+\.\w+)\n")
 SHELL_SYNTAX = re.compile(r"[|&;<>$~*?#`]")
 PROGRAMS: dict[str, str | Path] = {"peer": PEER, "python": sys.executable}
-DEADLINE_S = 240.0
 
 
 @dataclass(frozen=True)
