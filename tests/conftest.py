@@ -4,6 +4,7 @@ Tests run in parallel on few cores, where extra threads only add contention. Hyp
 any example may take a second on a busy machine.
 """
 
+import atexit
 import functools
 import gc
 import inspect
@@ -32,6 +33,7 @@ REPEAT_ALARM_S = 5
 
 torch.set_num_threads(1)
 gc.set_threshold(20_000)  # The default makes the collector scan the objects of torch and transformers too often.
+atexit.register(gc.unfreeze)  # Triton would report the objects of `frozen_heap` as leaks.
 os.fsync = lambda fd: None  # No test cuts the power. Subprocesses still wait for the disk.
 # for subprocesses started by tests
 os.environ["OMP_NUM_THREADS"] = "1"
