@@ -341,7 +341,12 @@ def test_a_killed_process_and_a_volunteer_train_on_the_data_of_the_run(processes
         processes.stop(name)
         assert min(event["loss"] for event in processes.events(name, "round")[-3:]) < 1  # unattainable on natural text
     run_peer("export", "out", "--home", "ben", "--checkpoint", "latest")
-    assert json.loads(run_peer("eval", "out", "--home", "ben", "--json").stdout)["loss"] < 2
+    # The peers overfit for as long as the test takes, so their loss on the held-out code varies.
+    default, code, novel = (
+        json.loads(run_peer("eval", "out", "--home", "ben", "--json", *data).stdout)["loss"]
+        for data in ((), ("--data", "code.txt"), ("--data", "moby-dick"))
+    )
+    assert code < 1 and default < novel / 2
 
 
 @pytest.mark.realtime
