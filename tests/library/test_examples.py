@@ -1,4 +1,4 @@
-"""The examples as real processes. tests/integrations covers the restarts of the frameworks."""
+"""The examples as real processes. tests/integrations and tests/scripts cover the restarts of the frameworks."""
 
 import json
 import re
