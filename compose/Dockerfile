@@ -30,7 +30,7 @@ RUN cd /usr/src/peerloom \
     && $pip --no-deps -r "torch-$TORCH.txt" \
     && rm -r /tmp/pip \
     && cd /opt/peerloom/lib/python3*/site-packages \
-    && rm -r torch/include torch/test \
+    && rm -r torch/include \
     && find . -type d -name tests -prune -exec rm -r {} + \
     && { /opt/peerloom/bin/python -m compileall -q -j 0 . || true; }
 

@@ -18,7 +18,7 @@ import psutil
 
 NEEDED = ("dockerd", "docker", "mmdebstrap", "prometheus")
 INSTALL = "apt-get install --no-install-recommends docker.io mmdebstrap prometheus"
-MEMORY_BYTES = 8 << 30
+MEMORY_BYTES = 16 << 30
 """Free memory required for images, volumes, and daemons of 0.6 GB each."""
 
 UP_WITHIN_S = 120.0
@@ -26,7 +26,7 @@ UP_WITHIN_S = 120.0
 START = """
 mount -t tmpfs run /run
 mkdir data
-mount -t tmpfs -o size=6g data data
+mount -t tmpfs -o size=14g data data
 ip link set lo up
 exec dockerd --config-file config.json --data-root "$PWD/data" --exec-root "$PWD/exec" --pidfile "$PWD/pid" \
     --host "unix://$PWD/sock" --cgroup-parent "$1" --bridge none --iptables=false --ip-forward=false --ip-masq=false

@@ -8,19 +8,21 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
+import torch
 
 from tests.compose.engine import Engine, call
 
 ROOT = Path(__file__).parents[2]
 BASE = "peer-test-base"
 PORT = 8099
+TORCH = "cuda" if torch.version.cuda else "cpu"
+"""The image gets the build of torch that runs the tests, since this machine's pip has found that one."""
 
 # Unpack in memory: dpkg syncs after every package, which takes four times as long as everything else.
 # The base gets the Python that runs the tests, for which the wheels are. Debian's own brings the shared libraries.
 BOOTSTRAP = """
 mount -t tmpfs -o size=2g base "$1"
-TMPDIR="$1" mmdebstrap --quiet --variant=minbase --include=python3,ca-certificates \\
+TMPDIR="$1" mmdebstrap --quiet --variant=minbase --include=python3,ca-certificates,gcc,libc6-dev \\
     --customize-hook="sync-in $3 /usr/local" --customize-hook='chroot "$1" ldconfig' "$2" -
 """
 
@@ -32,7 +34,7 @@ def build(engine: Engine, folder: Path) -> dict[str, object]:
     _import_base(engine, folder)
     return {
         "network": "host",
-        "args": {"BASE": BASE, "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": f"http://127.0.0.1:{PORT}/"},
+        "args": {"BASE": BASE, "TORCH": TORCH, "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": f"http://127.0.0.1:{PORT}/"},
     }
 
 
@@ -53,11 +55,7 @@ def _import_base(engine: Engine, folder: Path) -> None:
 def _fetch_wheels(wheels: Path) -> None:
     """Download the image's dependencies, using this machine's pip configuration."""
     pip = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--dest", str(wheels)]
-    torch = subprocess.run(
-        [*pip, "--retries=0", "-r", "compose/torch-cpu.txt"], cwd=ROOT, capture_output=True, text=True
-    )
-    if torch.returncode:
-        pytest.skip(f"needs the CPU build of torch: {torch.stderr.splitlines()[-1]}")
+    call(*pip, "-r", f"compose/torch-{TORCH}.txt", cwd=ROOT)
     call(*pip, "--no-build-isolation", "-r", "compose/requirements.txt", cwd=ROOT)
 
 
