@@ -44,7 +44,11 @@ class Target(NamedTuple):
 TARGETS = (
     Target("membership/quorum.py", 14, "membership/test_quorum.py node/test_verdict.py"),
     Target("node/verdict.py", 5, "node/test_verdict.py node/test_slow_ending.py"),
-    Target("node/ending.py", 9, "node/test_ending_rules.py library/test_ending.py"),
+    Target(
+        "node/ending.py",
+        9,
+        "node/test_ending_rules.py node/test_late_partners.py node/test_slow_ending.py library/test_ending.py",
+    ),
     Target("statesync/replacement.py", 14, "statesync/test_replacement.py"),
     Target("statesync/replacer.py", 4, "statesync/test_replacer.py", ("replace_state", "_adopt", "consider")),
     Target("replica/replica.py", 4, "statesync/test_replacer.py", ("load_state", "catch_up", "set_round")),

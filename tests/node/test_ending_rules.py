@@ -10,10 +10,10 @@ import peer
 from peer.membership.member_list import MemberList
 from peer.membership.quorum import ABSENCE_S
 from peer.net.memory_network import MemoryHub, MemoryNetwork
-from peer.net.records.liveness import LIFE_S
+from peer.net.records.liveness import LIFE_S, greatest_age_s
 from peer.net.records.member import Claims, Member
 from peer.net.records.summary import StateSummary
-from peer.node.ending import MIN_PATIENCE_S
+from peer.node.ending import MIN_INTERVAL_S, MIN_PATIENCE_S
 from peer.progress.fingerprint import SIZE, Fingerprint
 from peer.progress.stage import Stage
 from peer.run.amendment import Amendment, Rollback
@@ -140,3 +140,42 @@ async def test_each_round_of_each_partner_postpones_the_deadline(
     await show_for(MIN_PATIENCE_S, after)
     assert swarm.node("ann").replica.stage is Stage.ENDED
     await ann.stop()
+
+
+async def test_a_restarted_peer_remembers_the_members_that_may_vote(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, RUN)
+    ann = Script(swarm, "ann")
+    await ann.reach(1)
+    publish(swarm.hub, StateSummary(1))
+    await ann.reach(6)
+    await ann.stop()
+    swarm.hub.records.clear()
+    ann = Script(swarm, "ann")
+    await ann.reach(7)
+    assert "ben" in ann.swarm.node.members.quorum.known
+    await ann.stop()
+
+
+async def test_a_model_with_more_work_that_goes_offline_in_the_last_round_withholds_the_verdict(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, RUN)
+    ann = Script(swarm, "ann")
+    await ann.reach(RUN.rounds - 1)
+    own = swarm.node("ann").replica.summary
+    publish(swarm.hub, replace(own, tokens=2 * own.tokens, recent_tokens=0), has_left=True)
+    assert not await ann.result
+    assert ann.verdict == "unconfirmed"
+
+
+async def test_a_peer_with_a_verdict_stays_until_a_member_that_has_none_could_have_answered(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, RUN)
+    ann = Script(swarm, "ann")
+    await ann.reach(RUN.rounds - 2)
+    undecided_s = 0.0
+    while not ann.result.done():
+        publish(swarm.hub, StateSummary(RUN.rounds - 1))
+        if swarm.hub.records[RUN.run_id, "ann"].summary.stage < Stage.UNCONFIRMED:
+            undecided_s = runtime.monotonic()
+        await asyncio.sleep(0.1)
+    # This peer's record has to reach the member, which then measures its model and sends its own record.
+    answer_s = greatest_age_s(2) + MIN_INTERVAL_S + greatest_age_s(2)
+    assert answer_s <= runtime.monotonic() - undecided_s <= 2 * answer_s

@@ -83,6 +83,7 @@ CASES = {
     "more work at an earlier round": (view(at(90), at(90), FAST), SAME, 40),
     "less work at a later round": (view(worked(40, 20_000), at(90), at(90)), None, NO_DOWNLOAD),
     "a slow joiner at a later round": (view(at(40), worked(50, 3990)), None, NO_DOWNLOAD),
+    "the same work at a later round": (view(at(40), worked(50, 4000)), None, NO_DOWNLOAD),
     "a fast partner whose work is in transit": (view(at(40), replace(FAST, recent_tokens=86_000)), None, NO_DOWNLOAD),
     "one fast peer after a partition": (view(at(40), at(40), at(40), FAST), (2.0, 2.01), 40),
     "that peer and the majority": (view(FAST, at(40), at(40), at(40)), None, NO_DOWNLOAD),
@@ -143,6 +144,7 @@ LATER_ROUNDS = {
     "it returns to several": (view(FAST, at(90), at(90)), None),
     "it is at their round already": (view(FAST, at(40), at(40)), None),
     "it has less work": (view(at(40), at(90), at(90)), None),
+    "it has lost its weights": (view(replace(at(40), weights="missing"), worked(90, 3900)), None),
     "it has a partner": (view(at(40), at(40), worked(90, 3900)), None),
 }
 

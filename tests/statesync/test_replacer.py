@@ -3,12 +3,13 @@
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 import torch
 
 import peer
+from peer.errors import OutOfMemory
 from peer.events import Alarm, Event
 from peer.membership.work_counter import WorkCounter
 from peer.net.records.summary import StateSummary
@@ -17,6 +18,7 @@ from peer.progress.stage import Stage
 from peer.progress.validation import Validation
 from peer.replica.checkpoints import checkpoint, checkpoint_list
 from peer.replica.checkpoints.checkpointer import Checkpointer
+from peer.replica.inner_state import InnerState
 from peer.replica.replica import Replica
 from peer.replica.state import State
 from peer.replica.validator import Validator
@@ -105,6 +107,15 @@ def test_a_state_without_an_optimizer_resets_the_optimizer() -> None:
     assert replica.inner_state == {}
 
 
+@pytest.mark.parametrize(("error", "reported"), [(torch.OutOfMemoryError, OutOfMemory), (RuntimeError, RuntimeError)])
+def test_a_state_that_cannot_be_allocated_changes_nothing(error: type[Exception], reported: type[Exception]) -> None:
+    replica, state = trained_replica(1.0, 0), trained_replica(5.0, 3).capture()
+    with patch.object(InnerState, "prepare", side_effect=error), pytest.raises(reported) as raised:
+        replica.load_state(state)
+    assert raised.type is reported
+    assert replica.state.weights["w"].tolist() == [1.0] * 3
+
+
 def test_a_new_round_reopens_a_final_model_and_outdates_what_was_measured_before() -> None:
     replica = trained_replica(1.0, 1)
     replica.set_round(RUN.rounds)
@@ -141,6 +152,16 @@ def test_a_peer_that_has_stopped_does_not_go_back_to_the_round_of_a_final_model(
         trained_replica(5.0, 3).capture(), AHEAD._replace(group=Group(frozenset("bc"), summary))
     )
     assert (replica.state.round, replica.state.tokens) == expected
+
+
+def test_a_peer_that_has_lost_its_weights_takes_the_round_of_a_final_model() -> None:
+    replica = trained_replica(1.0, 2)
+    claim(replica, 9, 90)
+    replica.end_loop()
+    replica.weights_status = "missing"
+    group = Group(frozenset("bc"), StateSummary(6, tokens=60, init_hash="a", stage=Stage.FINAL))
+    assert replacer_of(replica).consider(trained_replica(5.0, 3).capture(), AHEAD._replace(group=group)).replaces
+    assert replica.state.round == 6
 
 
 @pytest.mark.parametrize("generation", [0, 4])
