@@ -6,6 +6,8 @@
 The sources are not modified. Each mutant runs in a fork of this process, which has imported the large libraries, and
 stops at the first failure. The libraries for mutation testing either start a process per mutant or skip decorated
 definitions, such as properties and data classes.
+
+A mutant may survive because it changes no behavior, such as one that compares two times by `<=` instead of `<`.
 """
 
 import argparse
