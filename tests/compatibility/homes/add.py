@@ -25,11 +25,13 @@ def main(commit: str) -> None:
         homes = Path(scratch, "homes")
         homes.mkdir()
         shutil.copy(tree / "README.md", homes)
-        environment = os.environ | {"PYTHONPATH": str(tree), "HOME": scratch}
+        # A home records its environment, which must tell nothing about this machine.
+        environment = {"PATH": os.defpath, "PYTHONPATH": str(tree), "HOME": scratch}
         subprocess.run(
             [sys.executable, "-m", "tests.compatibility.homes.write"], cwd=homes, env=environment, check=True
         )
         replace_paths(homes, str(homes.resolve()), PLACEHOLDER)
+        replace_paths(homes, str(tree), "/SOURCE")
         version = json.loads((homes / "contents.json").read_text())["version"]
         with tarfile.open(FOLDER / f"{version}.tar.xz", "w:xz") as archive:
             archive.add(homes, ".", filter=lambda each: each.replace(uid=0, gid=0, uname="", gname="", deep=False))
