@@ -25,7 +25,7 @@ lazy from peer.sampler import ShardSampler
 lazy from peer.scheduler import Scheduler
 lazy from peer.swarm import Swarm
 
-__version__ = "0.10.0.dev0"
+__version__ = "0.10.0"
 
 __all__ = [
     "ExchangeConfig",
