@@ -14,12 +14,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import psutil
-
 NEEDED = ("dockerd", "docker", "mmdebstrap", "prometheus")
 INSTALL = "apt-get install --no-install-recommends docker.io mmdebstrap prometheus"
-MEMORY_BYTES = 16 << 30
-"""Free memory required for images, volumes, and daemons of 0.6 GB each."""
 
 UP_WITHIN_S = 120.0
 
@@ -42,8 +38,6 @@ def missing() -> str | None:
         return f"{', '.join(absent)} not found: {INSTALL}"
     if subprocess.run(["docker", "compose", "version"], capture_output=True).returncode:
         return "`docker compose` not found: install that plugin, as .ci/run does with micromamba"
-    if psutil.virtual_memory().available < MEMORY_BYTES:
-        return f"less than {MEMORY_BYTES / 1e9:.1f} GB of memory are free"
     return None
 
 
