@@ -44,8 +44,14 @@ BLOCKED_S = 600.0
 During this time, detours are tried without delay, and connections through a gateway are reused.
 """
 
-STALL_S = 3.0
-"""Time after which an attempt to connect to a bootstrap node is examined for the loss of large packets, in seconds."""
+STALL_S = 1.5
+"""Time after which an attempt to connect to a bootstrap node is examined for the loss of large packets, in seconds.
+
+A starting peer names the obstacle as soon as its first ping has timed out (`hivemind_node.RPC_TIMEOUT_S`), so this must
+leave time for the two round trips of the examination.
+"""
+
+EXAMINATION_TIMEOUT_S = 3.0
 
 FORWARD_TIMEOUT_S = 5.0
 MAX_GATEWAYS = 2
@@ -233,7 +239,7 @@ class Dialer:
         """Record whether a node that has not completed the handshake after `STALL_S` answers small packets."""
         await asyncio.sleep(STALL_S)
         *_, port = parse_peer(address)
-        if any(await asyncio.gather(*(answers_small_packets(each, port, STALL_S) for each in hosts))):
+        if any(await asyncio.gather(*(answers_small_packets(each, port, EXAMINATION_TIMEOUT_S) for each in hosts))):
             self.obstacles[address] = Obstacle.LARGE_PACKETS
         elif self.obstacles.get(address) is Obstacle.LARGE_PACKETS:
             del self.obstacles[address]

@@ -6,7 +6,7 @@ import os
 import random
 import socket
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
@@ -265,6 +265,19 @@ async def test_a_bootstrap_address_with_another_identity_is_reported_while_it_an
     assert b.bootstrap_failures == (BootstrapFailure(addresses[0], Obstacle.OTHER_KEY),)
     await other.close()
     await wait_until(lambda: b.bootstrap_failures == (BootstrapFailure(addresses[0], Obstacle.REFUSED),))
+
+
+@pytest.mark.realtime
+async def test_the_loss_of_large_packets_is_known_at_the_start_even_if_the_node_is_far_away(start: StartNode) -> None:
+    async def reject_all_but_handshakes(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionError):
+            is_handshake = await reader.read(1) == b"\x16"
+            await (reader.read() if is_handshake else asyncio.sleep(0.5))
+
+    port, addresses = await reserve(start, "a")
+    with closing(await asyncio.start_server(reject_all_but_handshakes, LOOPBACK, port)):
+        b = await start("b", bootstraps=addresses[:1])
+        assert b.bootstrap_failures == (BootstrapFailure(addresses[0], Obstacle.LARGE_PACKETS),)
 
 
 async def test_a_dismissed_auxiliary_peer_is_no_longer_dialed_even_if_the_link_names_it(tmp_path: Path) -> None:
