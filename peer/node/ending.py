@@ -107,6 +107,7 @@ class Ending:
         self.progress = ""
         self._reported_s = 0.0
         self._reached: dict[tuple[str, int], int] = {}  # the highest round of each partner in each generation
+        self._known = set[str]()  # the members of the quorum after the last lookup
         self._defect: tuple[Fingerprint | None, str] = None, ""  # the last model that has been checked, and the result
         self._verdict = Verdict(Outcome.UNFINISHED, "")  # that of the last final averaging
         replica.state_hooks.append(self._state_dict)
@@ -144,8 +145,10 @@ class Ending:
         self._members.quorum = self._voters
         served_s = self._server.last_served_s
         for name in self._members.quorum.select(Presence.ONLINE):
-            if served_s.get(name, math.inf) < runtime.monotonic() - LOOKUP_S:
-                del served_s[name]
+            # One that has just arrived has caught up. Any other may have called because it is about to step out.
+            if name not in self._known or served_s.get(name, math.inf) < runtime.monotonic() - LOOKUP_S:
+                served_s.pop(name, None)
+        self._known = set(self._members.quorum.known)
 
     async def recognize_final_model(self) -> None:
         """Give the verdict at once if the run has already ended on this peer's model."""

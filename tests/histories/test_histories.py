@@ -280,12 +280,13 @@ def test_a_peer_that_has_finished_waits_for_a_member_that_measures_its_download(
     assert not check(history)
 
 
-def test_a_peer_that_has_finished_does_not_wait_for_a_member_that_has_downloaded_trained_and_left() -> None:
+@pytest.mark.parametrize("left_s", [16.0, 24.0, 45.0])
+def test_a_peer_that_has_finished_does_not_wait_for_a_member_that_has_downloaded_and_left(left_s: float) -> None:
     plan = generate_plain(5)
     ann, ben = (replace(each, start_s=0.0, max_steps=None, serve=False, step_s=1.0) for each in plan.peers[:2])
     run = Run("history", rounds=6, round_seconds=10.0)
     plan = replace(plan, run=run, round_s=10.0, peers=(ann, replace(ben, start_s=15.0)))
-    first = run_history(replace(plan, faults=(Leave(1, 45.0, math.inf),))).lives[0]
+    first = run_history(replace(plan, faults=(Leave(1, left_s, math.inf),))).lives[0]
     assert first.is_one_model and first.ended_s < first.trained_until_s + 10
 
 
